@@ -121,6 +121,29 @@ pub enum Input {
     Shutdown,
 }
 
+impl Input {
+    /// False for the frequent inputs. The code that records one of them wakes the VIPs that it concerns.
+    pub(super) fn always_concerns_all_vips(&self) -> bool {
+        !matches!(
+            self,
+            Self::Held { .. }
+                | Self::Released { .. }
+                | Self::HoldLost { .. }
+                | Self::AddressProbed { .. }
+                | Self::AddressAnswered { .. }
+                | Self::ConnectionsCounted { .. }
+                | Self::Received { .. }
+                | Self::HealthChecked { .. }
+                | Self::HealthRepeated { .. }
+                | Self::CommandChecked { .. }
+                | Self::FileChecked { .. }
+                | Self::PathChecked { .. }
+                | Self::Host(_)
+                | Self::Clients(_)
+        )
+    }
+}
+
 /// Whether the interface of a VIP can have its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum LinkState {
@@ -204,6 +227,8 @@ pub(crate) struct Effects {
     pub(crate) revision: u64,
     /// An advertisement is due at once.
     pub(crate) advertise_now: bool,
+    /// Something has changed that all VIPs share.
+    pub(crate) wakes_all_vips: bool,
 }
 
 impl Effects {
@@ -215,5 +240,11 @@ impl Effects {
     pub(crate) fn publish_change(&mut self) {
         self.revision += 1;
         self.advertise_now = true;
+    }
+
+    /// The same for a change that concerns all VIPs.
+    pub(crate) fn publish_node_change(&mut self) {
+        self.publish_change();
+        self.wakes_all_vips = true;
     }
 }

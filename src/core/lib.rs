@@ -25,13 +25,14 @@
 //! | at most one holder | `election`, `timing` |
 //! | the right holder | `policy`; `readiness` and `connections` (whether this node may hold any VIP), `paths` (the plan of path checks) |
 //! | the records | `vip` (one per VIP, with draining and ring), `node` (what all VIPs share) |
-//! | the control loop | `round`, `rest` (when a round needs no decision), `supervisor` (when the guard is replaced), `watch` (when the forwarder is), `notify` (when commands run) |
+//! | the control loop | `round`, `agenda` (which VIPs a round decides), `supervisor` (when the guard is replaced), `watch` (when the forwarder is), `notify` (when commands run) |
 //! | the guard process | `guard` (a state machine of its own: addresses, fence and draining) |
 //! | other nodes | `members`, `message`, `advertise`, `receive` |
 //! | backends and checks | `services` |
 //! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon), `rehearsal` (a dry run of an election) |
 
 mod advertise;
+mod agenda;
 mod connections;
 mod election;
 mod event;
@@ -48,7 +49,6 @@ mod readiness;
 mod reason;
 mod receive;
 mod rehearsal;
-mod rest;
 pub mod round;
 mod saved;
 mod services;
@@ -93,12 +93,13 @@ pub use self::transition::{Cause, Phases, Transition, Verdict, VipState};
 pub use self::vip::VipInstance;
 
 use self::advertise::Advertiser;
+use self::agenda::Agenda;
+use self::election::quorum::Intent;
 use self::election::{Election, Outbox};
 use self::event::Effects;
 use self::guard::VipOrder;
 use self::node::{Context, NodeState};
 use self::policy::{group, placement};
-use self::rest::Rest;
 use self::timing::Timing;
 
 /// The state of one node.
@@ -116,7 +117,8 @@ pub struct Core {
     awaiting_reply: BTreeSet<MemberId>,
     /// Something was recorded since the last decision.
     has_news: bool,
-    rest: Rest,
+    decided_at: Time,
+    agenda: Agenda,
     effects: Effects,
 }
 
@@ -124,6 +126,8 @@ impl Core {
     /// The state of a node that has just started.
     pub fn new(settings: Settings, now: Time) -> Self {
         let (node, vips) = NodeState::new(settings, now);
+        let mut agenda = Agenda::default();
+        agenda.reset(vips.len(), now);
         Self {
             vip_positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
             vips: vips.into_iter().map(VipInstance::new).collect(),
@@ -132,7 +136,8 @@ impl Core {
             outbox: Outbox::default(),
             awaiting_reply: BTreeSet::new(),
             has_news: false,
-            rest: Rest::default(),
+            decided_at: now,
+            agenda,
             effects: Effects::default(),
             node,
         }
@@ -156,6 +161,7 @@ impl Core {
             });
         }
         self.vip_positions = self.vips.iter().map(VipInstance::id).zip(0..).collect();
+        self.agenda.reset(self.vips.len(), now);
         for removed in before.into_keys() {
             self.node.members.forget_resignations(removed);
         }
@@ -176,9 +182,7 @@ impl Core {
     /// Passes an input to the part that it concerns. Most consequences wait for [`decide`](Self::decide). `now` never goes back.
     pub fn record(&mut self, input: Input, now: Time) {
         self.has_news = true;
-        if !self.is_routine(&input, now) {
-            self.rest.end();
-        }
+        self.effects.wakes_all_vips |= input.always_concerns_all_vips();
         let Self { node, effects, .. } = self;
         match input {
             Input::Received { from, address, incarnation, message, age } => {
@@ -186,9 +190,7 @@ impl Core {
             }
             Input::GuardResigned { of, resignation } => self.receive_guard_resignation(of, resignation, now),
 
-            Input::Held { vip, until } => {
-                self.in_election(vip, now, |election, situation| election.hold_confirmed(until, situation));
-            }
+            Input::Held { vip, until } => self.record_hold(vip, until, now),
             Input::Released { vip } => self.with_vip(vip, now, VipInstance::released),
             Input::HoldLost { vip, cause } => {
                 self.with_vip(vip, now, |vip, context| vip.hold_lost(cause, context));
@@ -228,8 +230,9 @@ impl Core {
                 node.paths.host = host;
             }
             Input::Clients(clients) => {
+                effects.wakes_all_vips |= clients.is_full != node.paths.clients.is_full;
                 if node.paths.record_clients(clients, now) {
-                    effects.publish_change();
+                    effects.publish_node_change();
                 }
             }
             Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
@@ -299,6 +302,14 @@ impl Core {
         }
     }
 
+    fn record_hold(&mut self, vip: VipId, until: Time, now: Time) {
+        let Some(index) = self.vip_index(vip) else { return };
+        // A renewal only moves a deadline into the future, so the VIP continues to rest.
+        if !self.vips[index].election.extend_hold(until) {
+            self.in_election(vip, now, |election, situation| election.hold_confirmed(until, situation));
+        }
+    }
+
     fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
         let Some(index) = self.vip_index(vip) else { return };
         let any_link = |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
@@ -338,18 +349,16 @@ impl Core {
         if self.has_news {
             return now;
         }
-        if self.is_at_rest(now) {
-            return self.rest.due_at;
-        }
-        let vips = self.vips.iter().map(|vip| vip.deadline(now));
-        let others = [
+        let deadlines = [
+            self.agenda.deadline(),
+            self.node.next_change(self.decided_at),
             self.outbox.deadline(),
             self.node.readiness.deadline(),
             self.apply_overrides_at,
             self.node.services.slow_start_deadline(),
             self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
-        vips.chain(others).flatten().fold(self.advertiser.deadline(), Time::min)
+        deadlines.into_iter().flatten().fold(self.advertiser.deadline(), Time::min)
     }
 
     /// Derives the consequences of everything that is recorded, as of `now`. Each step uses the results of the steps before it.
@@ -358,37 +367,62 @@ impl Core {
     /// it reads them, and it can be earlier than that of the last input.
     pub fn decide(&mut self, now: Time) {
         self.has_news = false;
-        if self.is_at_rest(now) {
-            return;
-        }
+        let previous = std::mem::replace(&mut self.decided_at, now);
+        self.effects.wakes_all_vips |= self.node.next_change(previous).is_some_and(|at| now >= at);
         self.apply_overrides(now);
         self.node.update(now, &mut self.effects);
         self.update_paths(now);
-        let context = self.node.context(now);
-        let grouped = self.vips.iter_mut().filter(|vip| vip.settings().leader.is_some());
-        group::update(
-            grouped
-                .map(|vip| (vip.holder(&context), vip))
-                .map(|(holder, vip)| (&mut vip.candidate, holder))
-                .collect(),
-            &context,
-        );
-        let spread =
-            self.vips.iter().filter(|vip| vip.settings().preempt_policy.placement == Placement::Spread);
-        let rebalance = placement::rebalance(
-            &spread.map(|vip| (&vip.candidate, &vip.election)).collect::<Vec<_>>(),
-            &context,
-        );
-        for index in 0..self.vips.len() {
-            self.with_vip_at(index, now, |vip, context| {
-                vip.update(rebalance.filter(|(id, _)| *id == vip.id()).map(|(_, target)| target), context);
-            });
+        if std::mem::take(&mut self.effects.wakes_all_vips) {
+            self.agenda.wake_all(now);
+        }
+        let due = self.agenda.due(now);
+        if !due.is_empty() {
+            self.decide_vips(due, now);
         }
         self.request_votes(now);
         self.send_resignations(now);
         self.advertiser.update(&mut self.node, &self.vips, now, &mut self.effects);
         self.send_replies(now);
-        self.begin_rest(now);
+    }
+
+    /// Decides the VIPs at these positions, and those that depend on them: the rest of their groups, and a spread VIP that has to move.
+    fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
+        let context = self.node.context(now);
+        let leaders: BTreeSet<VipId> = due.iter().filter_map(|at| self.vips[*at].settings().leader).collect();
+        if !leaders.is_empty() {
+            let mut grouped = Vec::new();
+            for (index, vip) in self.vips.iter_mut().enumerate() {
+                if vip.settings().leader.is_some_and(|leader| leaders.contains(&leader)) {
+                    let holder = vip.holder(&context);
+                    grouped.push((&mut vip.candidate, holder));
+                    due.push(index);
+                }
+            }
+            group::update(grouped, &context);
+        }
+        let is_spread = |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
+        let mut rebalance = None;
+        if due.iter().any(|at| is_spread(&&self.vips[*at])) {
+            let spread = self.vips.iter().filter(is_spread).map(|vip| (&vip.candidate, &vip.election));
+            rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
+            due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
+        }
+        due.sort_unstable();
+        due.dedup();
+        for index in &due {
+            self.with_vip_at(*index, now, |vip, context| {
+                vip.update(rebalance.filter(|(id, _)| *id == vip.id()).map(|(_, target)| target), context);
+            });
+            let vip = &self.vips[*index];
+            if let Some(quorum) = &mut self.node.quorum {
+                let intent = vip.election.intent();
+                let term = vip.term().saturating_add((intent == Intent::Acquire).into());
+                quorum.set_intent(vip.id(), intent, term, now);
+            }
+        }
+        let context = self.node.context(now);
+        let decided = due.into_iter().map(|at| (at, &self.vips[at]));
+        self.agenda.record(decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(now))), now);
     }
 
     /// Adapts the path checks to the holders, and passes their results to the policy.
@@ -400,16 +434,18 @@ impl Core {
         let mut paths = std::mem::take(&mut self.node.paths);
         let context = self.node.context(now);
         let checks = paths.plan(&self.vips, revision, &context);
-        let mut has_changed = paths.evaluate(&self.vips, &context);
+        if paths.evaluate(&self.vips, &context) {
+            self.effects.publish_node_change();
+        }
         let verdicts = paths.verdicts_on_holds(&context);
         self.effects.outputs.extend(checks.map(Output::CheckPaths));
         self.node.paths = paths;
-        for vip in &mut self.vips {
+        for (index, vip) in self.vips.iter_mut().enumerate() {
             let view = verdicts.get(&vip.id()).copied();
-            has_changed |= std::mem::replace(&mut vip.candidate.path.view, view) != view;
-        }
-        if has_changed {
-            self.effects.publish_change();
+            if std::mem::replace(&mut vip.candidate.path.view, view) != view {
+                self.effects.publish_change();
+                self.agenda.wake(index, now);
+            }
         }
     }
 
@@ -419,7 +455,7 @@ impl Core {
             return;
         }
         let NodeState { overrides, admin_state, services, settings, .. } = &mut self.node;
-        self.apply_overrides_at = overrides.deadline(now);
+        (self.apply_overrides_at, self.effects.wakes_all_vips) = (overrides.deadline(now), true);
         *admin_state = overrides.node(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
         for vip in &mut self.vips {
@@ -436,9 +472,10 @@ impl Core {
         self.with_vip(vip, now, |vip, context| vip.in_election(context, step));
     }
 
-    /// Runs `step` on a VIP's record and carries out the actions that follow.
+    /// Wakes a VIP, runs `step` on its record, and carries out the actions that follow.
     fn with_vip(&mut self, vip: VipId, now: Time, step: impl FnOnce(&mut VipInstance, &Context<'_>)) {
         if let Some(index) = self.vip_index(vip) {
+            self.agenda.wake(index, now);
             self.with_vip_at(index, now, step);
         }
     }
@@ -449,6 +486,7 @@ impl Core {
         step(vip, &self.node.context(now));
         if vip.advertised_summary() != summary {
             self.effects.publish_change();
+            self.agenda.wake(index, now);
         }
         let new_hold_end = vip.hold_until().filter(|_| !was_holding);
         for output in vip.outputs.drain(..) {
@@ -625,6 +663,11 @@ impl Core {
     /// out, for example that a silent member counts as dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
+    }
+
+    /// How often a VIP was decided, for all VIPs together. While this number stays the same, so does the state of each VIP.
+    pub fn vip_decisions(&self) -> u64 {
+        self.agenda.decisions
     }
 
     /// The time between two advertisements of a holder.

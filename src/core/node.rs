@@ -122,6 +122,7 @@ impl NodeState {
         for (member, address) in members.remove_expired(now) {
             services.list.iter_mut().for_each(|service| service.remove_views(member));
             effects.push(Output::MemberRemoved { member, address });
+            effects.wakes_all_vips = true;
         }
         transfers.update(members, now);
         let facts = Facts {
@@ -135,11 +136,19 @@ impl NodeState {
             backends_reached: services.reaches_backend(),
             backends_failed: services.has_failed_backend(),
         };
-        let was_ready = self.is_ready();
+        let (was_ready, obstacle) = (self.is_ready(), self.readiness.obstacle());
         if self.readiness.update(&facts, now) {
             self.services.start_round(effects);
         }
         effects.revision += u64::from(was_ready != self.is_ready());
+        effects.wakes_all_vips |= obstacle != self.readiness.obstacle();
+    }
+
+    /// The first moment after `time` at which all VIPs need a decision without an input: a member has been silent for long enough, or
+    /// the fence closes.
+    pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
+        let timeouts = self.members.iter().flat_map(|(_, member)| member.timeouts());
+        timeouts.chain([self.fence_closes_at]).filter(|at| time < *at).min()
     }
 
     /// Records that the guard has removed the addresses of a VIP.

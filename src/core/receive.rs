@@ -5,9 +5,10 @@ use std::net::IpAddr;
 
 use super::Core;
 use super::advertise::may_beacon;
-use super::election::{self, quorum::Intent};
+use super::election;
 use super::event::{Claimant, Output};
 use super::ids::{BackendId, MemberId, ServiceId};
+use super::members::News;
 use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
 use super::node::NodeState;
 use super::services::Service;
@@ -56,9 +57,17 @@ impl Core {
         let is_new_contact = is_returning || known.is_none();
         // A new member gets an advertisement at once, not only after an interval.
         self.effects.advertise_now |= known.is_none();
+        // The last decision may have counted the member as silent.
+        self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         let lost_services = self.services_lost_by(from, &advertisement);
-        if !self.node.members.record_advertisement(from, address, incarnation, advertisement, arrived_at) {
-            return;
+        match self.node.members.record_advertisement(from, address, incarnation, advertisement, arrived_at) {
+            None => return,
+            Some(News::Member) => self.effects.wakes_all_vips = true,
+            Some(News::Vips(vips)) => {
+                for index in vips.iter().filter_map(|vip| self.vip_positions.get(vip)) {
+                    self.agenda.wake(*index, now);
+                }
+            }
         }
         // The holder hands over as soon as this node proves that it still reaches these backends.
         self.node.services.check_now(|service| lost_services.contains(&service), &mut self.effects);
@@ -78,8 +87,10 @@ impl Core {
     fn compare_vips(&mut self, from: MemberId, was_alive: bool, is_returning: bool, now: Time) -> bool {
         let NodeState { members, settings, .. } = &self.node;
         let mut needs_reply = false;
-        for vip in &mut self.vips {
-            let Some(theirs) = members.advertised(from, vip.id()) else { continue };
+        let advertised = members.get(from).into_iter().flat_map(|member| &member.advertisement().vips);
+        for theirs in advertised.filter(|vip| vip.claims || vip.state == VipState::Active || is_returning) {
+            let Some(index) = self.vip_positions.get(&theirs.vip) else { continue };
+            let vip = &mut self.vips[*index];
             if vip.is_holding() && theirs.state == VipState::Active {
                 self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
                 vip.announce(false);
@@ -155,15 +166,16 @@ impl Core {
         }
         // The member resends it until it receives the acknowledgement.
         let is_new = !self.node.members.has_resigned(from, id, term);
-        if self.node.members.record_resignation(from, id, term) && is_new {
-            self.with_vip(id, now, |vip, context| {
+        let is_current = self.node.members.record_resignation(from, id, term);
+        self.with_vip(id, now, |vip, context| {
+            if is_new && is_current {
                 vip.in_election(context, |election, situation| {
                     election.member_resigned(from, successor, situation);
                 });
                 // If this node holds the VIP, both did. Clients may still send to the other one.
                 vip.announce(true);
-            });
-        }
+            }
+        });
     }
 
     /// Sends the resignations that are due, for the first time or again.
@@ -177,15 +189,6 @@ impl Core {
     pub(super) fn request_votes(&mut self, now: Time) {
         let advertises = self.effects.advertise_now || now >= self.advertiser.advertise_at;
         let Some(quorum) = &mut self.node.quorum else { return };
-        for vip in &self.vips {
-            let intent = vip.election.intent();
-            quorum.set_intent(
-                vip.id(),
-                intent,
-                vip.term().saturating_add((intent == Intent::Acquire).into()),
-                now,
-            );
-        }
         let Some(request) = quorum.next_request(now, advertises) else { return };
         for (to, _) in self.node.members.alive_or_suspect(now) {
             self.effects.push(Output::Send { to, message: Message::VoteRequest(request.clone()) });
@@ -210,7 +213,9 @@ impl Core {
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let could_beacon = may_beacon(&self.node, &self.vips, now);
         if let Some(quorum) = &mut self.node.quorum {
+            let needed = quorum.needed(now);
             quorum.record_grant(from, grant, now);
+            self.effects.wakes_all_vips |= quorum.needed(now) != needed;
         }
         // The fence waits for the beacon that the missing grants prevented.
         self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);

@@ -114,12 +114,17 @@ impl Node {
         self.carry_out_outputs();
     }
 
+    /// As in the daemon, one decision follows all answers that arrive together.
     fn carry_out_outputs(&mut self) {
-        while let Some(output) = self.core.poll_output() {
-            self.outputs.push(output.clone());
-            if let Some(input) = ideal_answer(&output) {
-                self.core.handle(input, self.now);
+        let outputs: Vec<Output> = std::iter::from_fn(|| self.core.poll_output()).collect();
+        let answers: Vec<Input> = outputs.iter().filter_map(ideal_answer).collect();
+        self.outputs.extend(outputs);
+        if !answers.is_empty() {
+            for answer in answers {
+                self.core.record(answer, self.now);
             }
+            self.core.decide(self.now);
+            self.carry_out_outputs();
         }
     }
 
@@ -446,16 +451,65 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
     assert!(many < few + 30_000, "{few} instructions with 10 backends, {many} with 2,000");
 }
 
+/// The holder of this many VIPs.
+fn holder_of(vips: u32) -> Node {
+    let mut settings = settings(100, &["web1"], &[]);
+    let first = settings.vips[0].clone();
+    settings.vips.extend((2..=vips).map(|id| VipSettings { id: VipId(u64::from(id)), ..first.clone() }));
+    let mut node = Node::holding(Settings { hang_timeout: Duration::from_secs(2), ..settings });
+    for vip in (2..=vips).map(|id| VipId(u64::from(id))) {
+        node.core.record(Input::Link { vip, state: LinkState::Up, mac: Mac([2; 6]) }, node.now);
+    }
+    node.run_for(Duration::from_secs(1));
+    assert!(node.core.vips().iter().all(VipInstance::is_holding));
+    node
+}
+
 #[test]
 fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
     let work = |vips| {
-        let mut settings = settings(100, &["web1"], &[]);
-        let first = settings.vips[0].clone();
-        settings.vips.extend((2..=vips).map(|id| VipSettings { id: VipId(u64::from(id)), ..first.clone() }));
-        let mut node = Node::holding(settings);
+        let mut node = holder_of(vips);
         let until = node.core.vips()[0].hold_until().unwrap();
         counted(&mut node, vec![Input::Held { vip: VIP, until }; 8]);
     };
     let Some([few, many]) = count_instructions("for_a_renewed_hold", [1, 250], work) else { return };
     assert!(many < few + 30_000, "{few} instructions with one VIP, {many} with 250");
+}
+
+/// An advertisement of a backup for all VIPs of `node`. It has priority 60 for the first `raised` of them, and 50 for the rest.
+fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
+    let entry = |(index, vip): (usize, &VipInstance)| VipAdvertisement {
+        vip: vip.id(),
+        state: VipState::Backup,
+        effective_priority: if index < raised { 60 } else { 50 },
+        ..VipAdvertisement::default()
+    };
+    let message = Message::Advertisement(Advertisement {
+        sequence: node.now.as_nanos(),
+        interval: Duration::from_millis(100),
+        vips: node.core.vips().iter().enumerate().map(entry).collect(),
+        ..Advertisement::default()
+    });
+    let (from, address, incarnation) = (MemberId(2), address(2).ip(), Incarnation::default());
+    Input::Received { from, address, incarnation, message, age: Duration::ZERO }
+}
+
+#[test]
+fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are_due() {
+    let mut node = holder_of(250);
+    // Lets an interval pass, and returns the number of decisions about VIPs.
+    let mut interval = |raised| {
+        let before = node.core.vip_decisions();
+        node.handle(advertisement_of_backup(&node, raised));
+        node.run_for(Duration::from_millis(100));
+        node.core.vip_decisions() - before
+    };
+    // The new member concerns all VIPs. After that, each one is decided once a second.
+    assert!(interval(0) >= 250);
+    (0..50).for_each(|_| _ = interval(0));
+    let at_rest: Vec<u64> = (0..30).map(|_| interval(0)).collect();
+    assert_eq!(at_rest.iter().sum::<u64>(), 3 * 250, "{at_rest:?}");
+    assert!((0..10).any(|_| interval(0) == 250));
+    // The advertisement and the next tick.
+    assert_eq!([interval(3), interval(3)], [2 * 3, 0]);
 }

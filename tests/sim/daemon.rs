@@ -122,7 +122,10 @@ impl World {
             match step {
                 Step::ReadGuard => self.read_guard(index),
                 Step::ReadPeers => self.read_peers(index),
-                Step::ReadOthers => self.read_inputs(index),
+                Step::ReadOthers => {
+                    self.read_inputs(index);
+                    self.check_skipped_vips(index);
+                }
                 Step::Output(output) => self.carry_out(index, output),
                 Step::SendOrders => self.send_orders(index),
                 Step::Guard(action) => self.supervise_guard(index, action),
@@ -196,6 +199,26 @@ impl World {
             self.record(index, input);
         }
         self.report_synced(index);
+    }
+
+    /// The coming decision has the same outputs as one that skips no VIP. A pause of no length only wakes all of them.
+    fn check_skipped_vips(&mut self, index: usize) {
+        let Some(daemon) = self.machines[index].daemon.as_ref().filter(|_| self.checks_skipped_vips) else {
+            return;
+        };
+        let now = daemon.round.woke_at();
+        let [usual, complete] = [None, Some(Input::Paused(Duration::ZERO))].map(|pause| {
+            let mut core = daemon.core.clone();
+            if let Some(pause) = pause {
+                core.record(pause, now);
+            }
+            core.decide(now);
+            std::iter::from_fn(|| core.poll_output()).collect::<Vec<_>>()
+        });
+        if usual != complete {
+            let text = format!("n{} skips a VIP: {usual:?} instead of {complete:?}", index + 1);
+            self.invariants.report(self.now, text);
+        }
     }
 
     fn supervise_guard(&mut self, index: usize, action: Action) {

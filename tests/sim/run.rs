@@ -166,6 +166,8 @@ pub(crate) fn run(seed: u64, vips: Vips, trace: Trace) -> Outcome {
         machine.wall_clock_ahead = *ahead;
     }
     world.attacker.begin();
+    // A spread VIP may move up to a second later than it could.
+    world.checks_skipped_vips = seed.is_multiple_of(10) && common.placement != Placement::Spread;
     let text = || format!("-- {common:?} {nodes:?} {:?} {:?}", faults.network, faults.wake_up_delay);
     world.trace.note(world.now, text);
 

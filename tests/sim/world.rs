@@ -55,6 +55,8 @@ pub(crate) struct World {
     /// One wake-up in a hundred is late by up to this.
     pub(crate) wake_up_delay: Duration,
     pub(crate) invariants: Invariants,
+    /// Each decision is compared with one for all VIPs. That makes a run several times slower.
+    pub(crate) checks_skipped_vips: bool,
     pub(crate) trace: Trace,
     pub(crate) traps: Traps,
     /// When the effects of the traps so far end.
@@ -271,6 +273,7 @@ impl World {
             timing: common.timing(),
             traffic: Traffic::default(),
             has_lost_fence: false,
+            checks_skipped_vips: false,
             common: common.clone(),
             gossip_random: Random::new(seed ^ GOSSIP_SEED),
             attacker: Attacker::new(seed),

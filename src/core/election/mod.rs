@@ -159,8 +159,12 @@ impl Election {
         situation: &Situation<'_>,
     ) -> State {
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
+        if situation.holder().is_some() {
+            // This needs no deadline: the core decides again when a member falls silent.
+            return Backup(None);
+        }
         let claimed_until = || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
-        if let Some(until) = situation.held_until().or_else(claimed_until) {
+        if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);
             return Backup(None);
         }
@@ -270,6 +274,14 @@ impl Election {
 
 /// Reports of the guard, and resignations. They begin no attempt and give no order for a hold: only a round's decision does.
 impl Election {
+    /// The guard has confirmed a hold until `end`. Returns `false`, and changes nothing, unless that is a renewal.
+    pub(crate) fn extend_hold(&mut self, end: Time) -> bool {
+        let Holding { until, .. } = &mut self.state else { return false };
+        let is_renewal = *until <= end;
+        *until = end.max(*until);
+        is_renewal
+    }
+
     /// The guard has the addresses until `end`.
     pub(crate) fn hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
         match &mut self.state {
@@ -361,6 +373,17 @@ impl Election {
 
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.deadline
+    }
+
+    /// Whether only news or the deadline can change the state. The rules for vacancies and conflicts also depend on the ages in advertisements.
+    pub(crate) fn is_stable(&self, situation: &Situation<'_>) -> bool {
+        let mut other_holders = situation.members.holders(situation.vip);
+        match self.state {
+            Initialize => true,
+            Backup(None) => situation.holder().is_some(),
+            Holding { .. } => !other_holders.any(|(_, member, _)| member.is_present(situation.now)),
+            Backup(Some(_)) | Claiming(..) | Acquiring { .. } | Releasing { .. } => false,
+        }
     }
 
     pub(crate) fn term(&self) -> u32 {

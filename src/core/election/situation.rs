@@ -46,10 +46,9 @@ impl Situation<'_> {
         holder(self.members, self.vip, self.now).map(|(id, ..)| id)
     }
 
-    /// Until when another node counts as the holder, if this node or a member receives one (R5).
-    pub(super) fn held_until(&self) -> Option<Time> {
-        let received = holder(self.members, self.vip, self.now).map(|(_, member, _)| member.suspect_at());
-        received.or_else(|| self.members.holder_reported_until(self.vip, self.me).filter(|at| self.now < *at))
+    /// Until when another node counts as the holder, if a member reports that it receives one (R5).
+    pub(super) fn holder_reported_until(&self) -> Option<Time> {
+        self.members.holder_reported_until(self.vip, self.me).filter(|at| self.now < *at)
     }
 
     /// Until when the claims of the members with such ranks are respected, if there are any (R6).

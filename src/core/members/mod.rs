@@ -63,6 +63,14 @@ pub struct Members {
     revision: u64,
 }
 
+/// What has changed since a member's previous advertisement, apart from the ages.
+pub(super) enum News {
+    /// Only the entries of these VIPs. Usually there are none.
+    Vips(Vec<VipId>),
+    /// The member itself, or its list of VIPs.
+    Member,
+}
+
 /// What all members together advertise about one VIP.
 #[derive(Debug, Clone, Default)]
 struct VipSummary {
@@ -77,6 +85,17 @@ struct VipSummary {
     has_working_path: bool,
     /// The path checks of a member fail.
     has_failed_path: bool,
+}
+
+impl VipSummary {
+    fn add(&mut self, position: usize, vip: &VipAdvertisement) {
+        self.highest_term = self.highest_term.max(vip.term);
+        self.active.extend((vip.state == VipState::Active).then_some(position));
+        self.has_ring |= vip.in_ring;
+        self.has_neighbour |= vip.neighbour.is_some();
+        self.has_working_path |= vip.path == Verdict::Up;
+        self.has_failed_path |= vip.path == Verdict::Down;
+    }
 }
 
 /// One other node.
@@ -102,15 +121,15 @@ pub struct Member {
 }
 
 impl Members {
-    /// Stores an advertisement. Returns `false` if a newer one was stored before.
-    pub fn record_advertisement(
+    /// Stores an advertisement, and returns what is new in it. `None` if a newer one was stored before.
+    pub(super) fn record_advertisement(
         &mut self,
         id: MemberId,
         address: IpAddr,
         incarnation: Incarnation,
         mut advertisement: Advertisement,
         now: Time,
-    ) -> bool {
+    ) -> Option<News> {
         let mut known = self.get_mut(id).filter(|member| member.incarnation == incarnation);
         let mut losses = known.as_ref().map_or_else(Losses::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
@@ -124,7 +143,7 @@ impl Members {
                 member.record_arrival(now);
             }
             member.losses = losses;
-            return false;
+            return None;
         }
         let resigned = known.map(|member| std::mem::take(&mut member.resigned)).unwrap_or_default();
         for vip in &mut advertisement.vips {
@@ -158,15 +177,16 @@ impl Members {
             confirmed_dead: false,
         };
         member.record_arrival(now);
-        let differs = self.get(id).is_none_or(|before| member.differs_from(before));
+        let news = self.get(id).map_or(News::Member, |before| member.news_since(before));
         match self.position(id) {
             Ok(index) => self.list[index].1 = member,
             Err(index) => self.list.insert(index, (id, member)),
         }
-        if differs {
-            self.summarize();
+        match &news {
+            News::Member => self.summarize_all(),
+            News::Vips(vips) => vips.iter().for_each(|vip| self.summarize(*vip)),
         }
-        true
+        Some(news)
     }
 
     /// The measurements of packet loss, for a new daemon. Without them it would need more probes than other nodes.
@@ -180,21 +200,25 @@ impl Members {
         }
     }
 
-    /// Follows a change of the members or of their advertisements.
-    fn summarize(&mut self) {
+    /// Follows a change of the members.
+    fn summarize_all(&mut self) {
         self.revision += 1;
         self.summaries.clear();
         for (position, (_, member)) in self.list.iter().enumerate() {
             for vip in &member.advertisement.vips {
-                let summary = self.summaries.entry(vip.vip).or_default();
-                summary.highest_term = summary.highest_term.max(vip.term);
-                summary.active.extend((vip.state == VipState::Active).then_some(position));
-                summary.has_ring |= vip.in_ring;
-                summary.has_neighbour |= vip.neighbour.is_some();
-                summary.has_working_path |= vip.path == Verdict::Up;
-                summary.has_failed_path |= vip.path == Verdict::Down;
+                self.summaries.entry(vip.vip).or_default().add(position, vip);
             }
         }
+    }
+
+    /// Follows a change of what a member advertises about one VIP.
+    fn summarize(&mut self, vip: VipId) {
+        self.revision += 1;
+        let mut summary = VipSummary::default();
+        for (position, member) in self.values().enumerate() {
+            member.advertised(vip).into_iter().for_each(|vip| summary.add(position, vip));
+        }
+        self.summaries.insert(vip, summary);
     }
 
     /// Stores that a member has released a VIP. Returns `false` if it advertises a later term, or not this VIP.
@@ -250,7 +274,7 @@ impl Members {
         let removed: Vec<_> =
             self.list.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
         if !removed.is_empty() {
-            self.summarize();
+            self.summarize_all();
         }
         removed
     }
@@ -546,6 +570,11 @@ impl Member {
         self.unresponsive_at.max(self.last_seen_at + self.advertisement.hang_timeout)
     }
 
+    /// When the member becomes suspect, unresponsive and dead if it stays silent.
+    pub(super) fn timeouts(&self) -> [Time; 3] {
+        [self.suspect_at, self.unresponsive_at, self.dead_at()]
+    }
+
     /// The member's state.
     pub fn state(&self, now: Time) -> MemberState {
         if self.advertisement.leaving {
@@ -561,26 +590,31 @@ impl Member {
         }
     }
 
-    /// Whether anything but the `last_seen` list has changed.
-    fn differs_from(&self, before: &Self) -> bool {
+    fn news_since(&self, before: &Self) -> News {
         let (new, old) = (&self.advertisement, &before.advertisement);
-        (self.incarnation, self.address, self.confirmed_dead)
+        let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
             || (new.leaving, new.config) != (old.leaving, old.config)
+            || (new.guard_runs, new.usable_services) != (old.guard_runs, old.usable_services)
             || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
             || (&new.name, &new.version) != (&old.name, &old.version)
-            || !vips_without_ages(new).eq(vips_without_ages(old))
+            || !new.vips.iter().map(|vip| vip.vip).eq(old.vips.iter().map(|vip| vip.vip));
+        if has_changed {
+            return News::Member;
+        }
+        let changed =
+            new.vips.iter().zip(&old.vips).filter(|(new, old)| without_ages(new) != without_ages(old));
+        News::Vips(changed.map(|(new, _)| new.vip).collect())
     }
 }
 
-/// What an advertisement contains about the VIPs, without the times that grow by themselves.
-fn vips_without_ages(advertisement: &Advertisement) -> impl Iterator<Item = VipAdvertisement> {
-    let without_age = |vip: &VipAdvertisement| VipAdvertisement {
+/// What an advertisement contains about a VIP, without the times that grow by themselves.
+fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
+    VipAdvertisement {
         backends_reached_ago: vip.backends_reached_ago.map(|_| Duration::ZERO),
         held_for: Duration::ZERO,
         ..*vip
-    };
-    advertisement.vips.iter().map(without_age)
+    }
 }
 
 /// The silence after which a member with this advertisement interval is suspect.

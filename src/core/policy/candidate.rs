@@ -434,6 +434,12 @@ impl Candidate {
         if self.follows_leader() { self.group.holder } else { self.moved_to }
     }
 
+    /// Whether only news or the [deadline](Self::deadline) can change this candidate. Most restraints of a backup end with time.
+    pub(crate) fn is_stable(&self, state: VipState) -> bool {
+        let waits = state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
+        !waits && self.reach.is_stable() && self.path.fails_since.is_none()
+    }
+
     /// When [`update`](Self::update) or the holder's decision is due even if nothing happens.
     pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let path_due_at = self.path.due_at(&self.settings).filter(|at| now < *at);

@@ -213,6 +213,11 @@ impl Reach {
         times.into_iter().flatten().min()
     }
 
+    /// Whether this node has lost nothing. After a loss, the times in the members' advertisements matter.
+    pub(super) fn is_stable(&self) -> bool {
+        self.loss.since.is_none() && self.neighbours_lost_at.is_none()
+    }
+
     /// Stores the guard's report of a machine that answers, or that none does.
     pub(crate) fn record_neighbour(&mut self, address: Option<IpAddr>, now: Time) {
         if address.is_some() || self.neighbour.is_some() {

@@ -118,7 +118,10 @@ impl Services {
         effects: &mut Effects,
     ) {
         let Some(&(service, position)) = self.positions.backends.get(&id) else { return };
-        report(id, self.list[service].record_check(position, address, success, self.me, now), effects);
+        let service = &mut self.list[service];
+        let tally = service.tally;
+        report(id, service.record_check(position, address, success, self.me, now), effects);
+        effects.wakes_all_vips |= service.tally != tally;
     }
 
     pub(crate) fn record_advice(
@@ -173,8 +176,10 @@ impl Services {
         effects: &mut Effects,
     ) {
         if let Some(check) = self.checks.get_mut(&id) {
+            let before = (check.verdict(), check.number);
             check.record(success);
             effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
+            effects.wakes_all_vips |= (check.verdict(), number) != before;
         }
     }
 

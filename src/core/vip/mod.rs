@@ -9,6 +9,8 @@ mod ring;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use self::draining::{Draining, are_programs_over};
@@ -21,9 +23,13 @@ use crate::message::{Holder, Mac, Message, Objection, PathFailure, Resignation, 
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
 use crate::reason::Reason;
+use crate::round::LONGEST_SLEEP;
 use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::{Cause, VipState};
+
+/// Each VIP is decided at least this often. So the delays between the moves of spread VIPs need no deadlines.
+const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One VIP on this node.
 #[derive(Debug, Clone)]
@@ -476,6 +482,23 @@ impl VipInstance {
             (self.is_in_ring(), self.membership.serves),
             (candidate.reach.neighbour.is_some(), candidate.path.failure, candidate.shortfall()),
         )
+    }
+
+    /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now` if the state isn't stable.
+    pub(super) fn rests_until(&self, context: &Context<'_>) -> Time {
+        let is_stable = self.election.is_stable(&self.situation(context))
+            && self.candidate.is_stable(self.state())
+            && self.objection.is_none()
+            && self.draining_connections().is_none()
+            && !self.ring().is_in_doubt;
+        if !is_stable {
+            context.now
+        } else if self.settings().is_all_active || self.settings().is_routed {
+            // Its route and its draining are renewed at each interval.
+            context.now + context.node.timing.interval.min(LONGEST_SLEEP) / 2
+        } else {
+            context.now + LONGEST_REST
+        }
     }
 
     /// When [`VipInstance::update`] is due even if nothing happens.
