@@ -187,6 +187,7 @@ enum Reason {
 pub struct Guard {
     timing: Timing,
     vips: Vec<GuardedVip>,
+    positions: BTreeMap<VipId, usize>,
     /// What is decided. It comes before all steps.
     actions: VecDeque<Action>,
     steps: VecDeque<Step>,
@@ -204,6 +205,7 @@ impl Guard {
     pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
             timing,
+            positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
             vips: vips
                 .into_iter()
                 .map(|vip| GuardedVip::new(vip, now + timing.shortest_lease(), now))
@@ -325,9 +327,10 @@ impl Guard {
     /// while the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
         let (mut released, mut new, mut extended) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
+        let mut probes = Vec::new();
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
-            let Some(at) = self.vips.iter().position(|vip| vip.config.id == id) else { continue };
+            let Some(&at) = self.positions.get(&id) else { continue };
             let vip = &mut self.vips[at];
             match order {
                 VipOrder::Hold { until, term, opens_fence } => {
@@ -364,13 +367,12 @@ impl Guard {
                     }
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
-                // `Probed` tells the daemon that it has got all replies so far.
-                VipOrder::Probe(target, requested_at) => {
-                    self.steps
-                        .extend([Step::Act(Action::ReadAnswers), Step::Probe(at, target, requested_at)]);
-                }
+                VipOrder::Probe(target, requested_at) => probes.push(Step::Probe(at, target, requested_at)),
             }
         }
+        // `Probed` tells the daemon that it has got all replies that had arrived before its order.
+        self.steps.extend((!probes.is_empty()).then_some(Step::Act(Action::ReadAnswers)));
+        self.steps.extend(probes);
         self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
         self.steps.extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
         self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
