@@ -176,13 +176,12 @@ impl Advertiser {
 
 /// Orders the guard to continue the holds. While late voters prevent beacons, it also keeps the fence open for as long as the grants last.
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
-    let held = || vips.iter().filter(|vip| vip.is_holding());
-    let end = |vip: &VipInstance| vip.situation(&node.context(now)).hold_end();
-    let Some(first_end) = held().map(end).min() else { return };
+    let held = vips.iter().filter(|vip| vip.is_holding());
+    let holds: Vec<_> = held.map(|vip| (vip, vip.situation(&node.context(now)).hold_end())).collect();
+    let Some(first_end) = holds.iter().map(|(_, until)| *until).min() else { return };
     let opens_fence = !may_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
-    for vip in held() {
-        effects
-            .push(Output::Order(vip.id(), VipOrder::Hold { until: end(vip), term: vip.term(), opens_fence }));
+    for (vip, until) in holds {
+        effects.push(Output::Order(vip.id(), VipOrder::Hold { until, term: vip.term(), opens_fence }));
     }
     if opens_fence {
         node.fence_closes_at = first_end;

@@ -177,7 +177,8 @@ pub(super) fn send_packet(
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    // Enough for an order or a report, of which each interval has one for every VIP.
+    let bytes = postcard::to_extend(message, Vec::with_capacity(64)).map_err(io::Error::other)?;
     if bytes.len() > MAX_PACKET {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the message is too large for one packet"));
     }

@@ -35,6 +35,8 @@ impl Attributes {
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Self {
         // All payloads are short. The kernel refuses an attribute with a wrong length.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
+        // With room for a few more attributes: the renewal of the fence has several for every VIP.
+        self.0.reserve(payload.len() + if self.0.is_empty() { 48 } else { 4 });
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(payload);
