@@ -54,6 +54,8 @@ pub(super) struct Fence {
     check: Option<(Vec<usize>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
+    /// When the guard last renewed the fence around the held VIPs.
+    renewed_at: Time,
     /// A check has shown that the table does not exist.
     is_gone: bool,
 }
@@ -72,6 +74,7 @@ impl Fence {
             removals: Vec::new(),
             check: None,
             restoration: None,
+            renewed_at: Time::ZERO,
             is_gone: false,
         }
     }
@@ -140,11 +143,14 @@ impl Fence {
     }
 
     /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for the kernel.
-    pub(super) fn renew_around(&mut self, vips: Vec<usize>) {
+    pub(super) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
-        self.requests.send(self.table.renew(&numbers(&vips)).encode());
+        if now.since(self.renewed_at) >= table::HELD_RENEWAL {
+            self.renewed_at = now;
+            self.requests.send(self.table.renew(&numbers(&vips)).encode());
+        }
         self.check = Some((vips, self.requests.send(self.table.dump_open())));
     }
 

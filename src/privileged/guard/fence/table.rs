@@ -47,6 +47,10 @@ const MAX_INTERFACES: usize = 250;
 /// The bit that makes the number of a VIP the number of its extension.
 const EXTENSION: u32 = 1 << 31;
 
+/// The shortest time between two renewals of `held`, by which its elements last longer than other rules. The kernel allocates a notification
+/// for each changed element, which was a sixth of a node's CPU time with 250 VIPs.
+pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
+
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP: u8 = 17;
 const UDP_HEADER: usize = 8;
@@ -152,7 +156,7 @@ impl Table {
     }
 
     fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
-        let held = vips.iter().map(|(vip, _)| timed(*vip, self.timing.rule_lifetime()));
+        let held = vips.iter().map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
         batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
         // A beacon changes only the expiry. A listing in which it is later than the element's timeout could not be loaded again.
         let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| {
@@ -273,12 +277,13 @@ fn advertisement() -> Rule {
 
 /// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element `open`. A closed VIP stays closed.
 fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Rule {
+    // Most VIPs have no extension, so this order ends half of the rules at their first test.
     Rule::new()
+        .load_key(open)
+        .in_set("open")
         .meta_is(Meta::OutputInterface, &interface)
         .load_key(vip)
         .in_set("held")
-        .load_key(open)
-        .in_set("open")
         .load_key(vip)
         .renew_in("open", timeout)
 }

@@ -126,7 +126,7 @@ impl Firewall {
 
     /// Keeps all rules in force, and starts to check whether the fence is open for those of `leased` that are held. Does not wait.
     pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
-        self.fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect());
+        self.fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect(), now());
         if self.move_rules.is_supported() {
             self.move_rules.renew(moves(vips, interfaces));
         }
