@@ -36,6 +36,8 @@ pub(crate) struct FailoverReport {
     tracing: Option<Tracing>,
     /// Connects to backends after this node's latest takeover.
     connects: Option<ConnectsAfterTakeover>,
+    /// [`Core::vip_decisions`] when the holders were last compared.
+    reported_decisions: u64,
 }
 
 /// The latest changes of one VIP.
@@ -108,6 +110,7 @@ impl FailoverReport {
             vips: config.vips.iter().map(|vip| (vip.id, Timeline::new(&vip.name))).collect(),
             tracing,
             connects: None,
+            reported_decisions: 0,
         }
     }
 
@@ -187,6 +190,9 @@ impl FailoverReport {
 
     /// Reports VIPs that have another holder than before. True if there is any.
     pub(crate) fn report_moves(&mut self, core: &Core, now: Time) -> bool {
+        if std::mem::replace(&mut self.reported_decisions, core.vip_decisions()) == core.vip_decisions() {
+            return false;
+        }
         let me = member_id(&self.node.name);
         let mut has_moved = false;
         for vip in core.vips() {
@@ -221,15 +227,15 @@ impl FailoverReport {
         metrics: &Metrics,
         now: Time,
     ) {
-        for timeline in self.vips.values_mut() {
-            let Some(AwaitedClient { term, since, connections }) = timeline.awaited_client else { continue };
-            let has_client = accepted_connections(proxy) > connections;
-            if has_client && let Some(tracing) = &self.tracing {
-                let takeover = Takeover { vip: &timeline.name, term, from: None, to: Some(&self.node.name) };
-                tracing.first_connection(&takeover, now.since(since));
-            }
-            if has_client || now.since(since) > FIRST_CLIENT_TIMEOUT {
-                timeline.awaited_client = None;
+        if let Some(tracing) = &self.tracing {
+            for Timeline { name, awaited_client, .. } in self.vips.values_mut() {
+                let Some(AwaitedClient { term, since, connections }) = *awaited_client else { continue };
+                let has_client = accepted_connections(proxy) > connections;
+                if has_client {
+                    let takeover = Takeover { vip: name, term, from: None, to: Some(&self.node.name) };
+                    tracing.first_connection(&takeover, now.since(since));
+                }
+                awaited_client.take_if(|_| has_client || now.since(since) > FIRST_CLIENT_TIMEOUT);
             }
         }
         if let Some(ConnectsAfterTakeover { trace, until, watch }) = &mut self.connects {

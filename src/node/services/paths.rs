@@ -19,6 +19,8 @@ use chinthe_wire::{path_check, spread_check};
 
 /// How often the kernel's conntrack table is read, and its routes are tried.
 const HOST_INTERVAL: Duration = Duration::from_secs(1);
+/// How often all checks and VIPs are searched for a failure.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the firewall's chains are read while a check of this node fails.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,6 +33,7 @@ pub(crate) struct Paths {
     bgp: BgpWatch,
     /// The firewall's chains that drop packets. Empty unless a check of this node fails.
     pub(crate) dropping_chains: Vec<String>,
+    search_due: Time,
     chains_due: Time,
     /// The ports of the services with a path check, such as `80/tcp`.
     ports: BTreeSet<String>,
@@ -63,6 +66,10 @@ impl Paths {
 
     /// Whether the guard has to read the firewall's chains now.
     pub(crate) fn are_chains_due(&mut self, core: &Core, now: Time) -> bool {
+        if now < self.search_due {
+            return false;
+        }
+        self.search_due = now + SEARCH_INTERVAL;
         let has_own_failure =
             core.paths().outcomes().any(|(_, outcome)| matches!(outcome, Outcome::Fails(_)));
         if !has_own_failure && !core.is_unreachable() {
