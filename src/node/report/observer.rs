@@ -1,7 +1,7 @@
 //! The status with its problems, built on the background thread from the driver's latest snapshot.
 //!
 //! A request gets the whole status. Without requests only the problems are searched, because they also go to the log, to
-//! systemd and to the other nodes. That search leaves out the backends of services without a fault.
+//! systemd and to the other nodes. That search leaves out the details of services and VIPs without a fault.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -55,7 +55,7 @@ impl Observer {
         self.proxy.upgrade().map(|proxy| proxy.counters()).unwrap_or_default()
     }
 
-    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and only the backends of services with a fault.
+    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and details only where there is a fault.
     pub(crate) fn status(&self, snapshot: &Snapshot, is_complete: bool) -> Status {
         let counters = self.counters();
         let (mut status, _) = self.observe(snapshot, &counters, is_complete);
@@ -76,8 +76,8 @@ impl Observer {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let (History { traffic, problems, knows_cluster }, now) = (&mut *history, snapshot.now);
         traffic.update(&snapshot.node.config, counters, now);
-        let mut status = snapshot.status(|configured, service| {
-            is_complete || problems::has_fault(snapshot, configured, service, traffic)
+        let mut status = snapshot.status(is_complete, |configured, service| {
+            problems::has_fault(snapshot, configured, service, traffic)
         });
         for service in status.services.iter_mut().filter(|_| !traffic.full_backends.is_empty()) {
             for backend in &mut service.backends {

@@ -67,11 +67,21 @@ pub(crate) struct VipFacts {
 }
 
 impl Snapshot {
-    /// The status without problems and traffic. Only the services that `has_details` selects have their backends.
-    pub(crate) fn status(&self, has_details: impl Fn(&config::Service, &Service) -> bool) -> Status {
+    /// The status without problems and traffic. Unless it `is_complete`, it has only the details that a problem can need: the backends of
+    /// the services that `has_fault` selects, and the candidates of VIPs without a holder or with a delayed failback.
+    pub(crate) fn status(
+        &self,
+        is_complete: bool,
+        has_fault: impl Fn(&config::Service, &Service) -> bool,
+    ) -> Status {
         let mut status = self.status_of_node(&overrides(&self.core, &self.node.identity, self.now));
+        for (shown, vip) in status.vips.iter_mut().zip(&self.node.config.vips) {
+            if is_complete || shown.holder.is_none() || !shown.damped.is_empty() {
+                shown.candidates = self.explainer().candidates(vip);
+            }
+        }
         status.nodes_up = self.nodes_up(&status, self.cluster.scrape_targets(&self.node).keys());
-        status.services = self.services(has_details);
+        status.services = self.services(|configured, service| is_complete || has_fault(configured, service));
         status
     }
 
@@ -263,7 +273,7 @@ impl Snapshot {
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: own_path_checks.collect(),
-            candidates: self.explainer().candidates(vip),
+            candidates: Vec::new(),
             draining_connections: election.draining_connections(),
             shares: serving.iter().map(|id| (self.member_name(*id), percent)).collect(),
             address_present: facts.is_present,

@@ -22,7 +22,7 @@ pub trait Daemon {
     }
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
-    /// The status without traffic, and without the backends of services that have no fault. It takes less time.
+    /// The status without traffic, and without the backends and candidates that no problem concerns. It takes less time.
     fn summary(&self) -> Status {
         self.status()
     }
