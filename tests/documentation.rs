@@ -274,6 +274,7 @@ fn example_scrape() -> String {
         }],
         services: vec![Service {
             enabled: true,
+            is_relayed: true,
             traffic: ServiceTraffic { rejected: vec![("f", 0)], ..ServiceTraffic::default() },
             backends: vec![Backend {
                 traffic: BackendTraffic {

@@ -13,7 +13,7 @@ use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
 use crate::services::paths;
 use crate::setup::Node;
-use chinthe_config::{self as config, Identity};
+use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
     AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
     Service, Time, Tracked, Verdict, VipInstance,
@@ -372,6 +372,7 @@ impl Snapshot {
             connections_elsewhere: elsewhere(service.id.0).0,
             total_elsewhere: elsewhere(service.id.0).1,
             up: health.is_healthy() == Some(true),
+            is_relayed: service.transport == Transport::Tcp && service.forward == Forward::Proxy,
             connections_limit: service.max_connections.map(|limit| limit as u64),
             ..status::Service::default()
         }

@@ -363,6 +363,9 @@ pub struct Service {
     /// Whether this node can serve it: it listens, and a backend is usable.
     #[serde(skip)]
     pub up: bool,
+    /// Whether the proxy relays its TCP connections. Only then are their replies and endings counted.
+    #[serde(skip)]
+    pub is_relayed: bool,
     /// How many connections it may have open, if it has a limit of its own.
     #[serde(skip)]
     pub connections_limit: Option<u64>,

@@ -18,7 +18,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status) {
     for service in status.services.iter().filter(|service| service.enabled) {
         add_service(families, service, status.proxy.connections_limit);
         for backend in &service.backends {
-            add_backend(families, &service.name, backend);
+            add_backend(families, service, backend);
         }
     }
 }
@@ -181,8 +181,10 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
         "Duration of successful attempts to connect to a backend.");
     families.add_durations("chinthe_service_connection_duration_seconds", &[name], &traffic.connection_durations,
         "Duration of connections that had a backend, counted when they end.");
-    families.add_durations("chinthe_service_first_byte_seconds", &[name], &traffic.first_bytes,
-        "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
+    if service.is_relayed {
+        families.add_durations("chinthe_service_first_byte_seconds", &[name], &traffic.first_bytes,
+            "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
+    }
 }
 
 fn state_of(backend: &Backend, is_served: bool) -> &'static str {
@@ -194,8 +196,8 @@ fn state_of(backend: &Backend, is_served: bool) -> &'static str {
 }
 
 #[rustfmt::skip]
-fn add_backend(families: &mut Families<'_>, service: &str, backend: &Backend) {
-    let name = [("service", service), ("backend", &backend.name)];
+fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend) {
+    let name = [("service", &*service.name), ("backend", &backend.name)];
     let with = |label, value| [name[0], name[1], (label, value)];
     let traffic = &backend.traffic;
 
@@ -228,6 +230,9 @@ fn add_backend(families: &mut Families<'_>, service: &str, backend: &Backend) {
     for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
         families.add("chinthe_backend_bytes_total", &with("direction", direction), bytes,
             "Bytes relayed from clients to the backend (in) and back (out).");
+    }
+    if !service.is_relayed {
+        return;
     }
     for (end, connections) in &traffic.ends {
         families.add("chinthe_backend_connections_closed_total", &with("end", end), *connections,

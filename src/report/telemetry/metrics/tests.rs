@@ -132,6 +132,7 @@ fn status() -> Status {
         ..Backend::default()
     };
     let service = Service {
+        is_relayed: true,
         name: "myweb".to_owned(),
         enabled: true,
         backends: vec![backend("web1"), backend("web2")],
@@ -357,6 +358,18 @@ fn a_series_that_should_not_occur_appears_with_its_first_count() {
     backend_of(&metrics, "web1").count_check(Err("status"));
     metrics.transition("vi_1", &Transition { cause: Cause::Shutdown, ..transition(None) }, trace());
     assert_eq!(shown(), [true; 2]);
+}
+
+#[test]
+fn a_service_that_is_not_proxied_tcp_has_no_series_of_replies_and_endings() {
+    let mut status = status();
+    let count = |status: &Status| {
+        let series = scrape(&metrics(), status).series.into_keys();
+        series.filter(|name| name.contains("first_byte") || name.contains("connections_closed")).count()
+    };
+    assert!(count(&status) > 0);
+    status.services[0].is_relayed = false;
+    assert_eq!(count(&status), 0);
 }
 
 #[test]
