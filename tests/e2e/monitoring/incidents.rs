@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{Node, Sandbox};
 use serde_json::{Value, json};
@@ -243,7 +243,9 @@ impl Recording<'_> {
     fn record(&mut self, minutes: usize) {
         let scrape_all = || self.stage.lab.nodes().iter().flat_map(scrape).collect::<Scrape>();
         let (mut latest, length) = (scrape_all(), self.scrapes.len() + minutes);
+        let started_at = Instant::now();
         while self.scrapes.len() < length {
+            assert!(started_at.elapsed() < Duration::from_secs(120), "the holders change in each scrape");
             // Each backend gets clients in this time.
             std::thread::park_timeout(Duration::from_millis(150));
             let earlier = std::mem::replace(&mut latest, scrape_all());
