@@ -29,6 +29,8 @@ const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::f
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
 /// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
 const ADDRESSES_PER_ACTION: usize = 100;
+/// The guard reads the replies before it has probed this many addresses. The socket has room for about 250, and a probe can have several.
+const ADDRESSES_PER_READ: usize = 16;
 /// The last probes for a silent holder are broadcasts, and each also goes so often to the suspected holder. If 40 % of the packets are lost
 /// in each direction, all 40 probes stay unanswered in one of fifty million cases.
 const REPETITIONS_OF_LAST_PROBES: usize = 6;
@@ -327,7 +329,7 @@ impl Guard {
     /// while the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
         let (mut released, mut new, mut extended) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
-        let mut probes = Vec::new();
+        let mut probed_since_read = ADDRESSES_PER_READ;
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
             let Some(&at) = self.positions.get(&id) else { continue };
@@ -367,12 +369,17 @@ impl Guard {
                     }
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
-                VipOrder::Probe(target, requested_at) => probes.push(Step::Probe(at, target, requested_at)),
+                // `Probed` tells the daemon that it has got all replies that had arrived before its order.
+                VipOrder::Probe(target, requested_at) => {
+                    probed_since_read += vip.config.addresses.len();
+                    if probed_since_read >= ADDRESSES_PER_READ {
+                        probed_since_read = vip.config.addresses.len();
+                        self.steps.push_back(Step::Act(Action::ReadAnswers));
+                    }
+                    self.steps.push_back(Step::Probe(at, target, requested_at));
+                }
             }
         }
-        // `Probed` tells the daemon that it has got all replies that had arrived before its order.
-        self.steps.extend((!probes.is_empty()).then_some(Step::Act(Action::ReadAnswers)));
-        self.steps.extend(probes);
         self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
         self.steps.extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
         self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
@@ -686,4 +693,31 @@ impl Guard {
 
 fn without(vips: &[usize], others: &[usize]) -> Vec<usize> {
     vips.iter().copied().filter(|vip| !others.contains(vip)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replies_are_read_before_the_first_probe_and_long_before_they_can_fill_the_socket() {
+        let vip = |id| GuardVip {
+            id: VipId(id),
+            addresses: vec![[192, 0, 2, 1].into(); 2],
+            subnets: Vec::new(),
+            is_owner: false,
+            interface: String::new(),
+            is_routed: false,
+            inherited: Inherited::default(),
+        };
+        let mut guard = Guard::new((0..500).map(vip).collect(), crate::timing::SLOWEST, Time::ZERO);
+        let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));
+        guard.handle(Event::Orders(probes.collect()), Time::ZERO);
+        let actions: Vec<Action> = std::iter::from_fn(|| guard.next_action(Time::ZERO)).collect();
+        let count =
+            |actions: &[Action]| actions.iter().filter(|one| matches!(one, Action::Probe(..))).count();
+        let between_reads: Vec<usize> = actions.split(|one| *one == Action::ReadAnswers).map(count).collect();
+        assert_eq!((between_reads[0], between_reads.iter().sum()), (0, 500));
+        assert_eq!(between_reads.iter().max(), Some(&7));
+    }
 }
