@@ -28,7 +28,8 @@ use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::{Cause, VipState};
 
-/// Each VIP is decided at least this often. So the delays between the moves of spread VIPs need no deadlines.
+/// Each VIP is decided at least this often. So what may be a second late needs no deadline: the next move of a spread VIP, and a
+/// hand-over that the path checks have called for, but that had no successor so far.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One VIP on this node.
