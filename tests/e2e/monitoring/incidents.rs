@@ -119,19 +119,21 @@ fn split(it: &mut Recording<'_>) -> Outcome {
     await_problem(lab, "ha2", "member_lost", &["`ha1` is unreachable"])
 }
 
-/// The link of whichever node holds the VIPs fails for a moment, three times.
+/// The link of the holder fails for a moment, three times.
+///
+/// `vi_1` tracks a service, so its failback can come later than that of `vi_2`. A scrape in between would stretch that to a minute.
 fn flap(it: &mut Recording<'_>) -> Outcome {
-    let lab = &it.stage.lab;
-    let holds =
-        |node: &&Node| node.metric("chinthe_vip_active{vip=\"vi_1\"}").is_ok_and(|is| is == Some(1.0));
+    let (stage, machine) = (it.stage, it.stage.lab.machine("ha1")?);
+    let await_both_on = |node: &str| {
+        let series = |vip| format!("chinthe_vip_holder_info{{vip=\"{vip}\",holder=\"{node}\"}}");
+        ["vi_1", "vi_2"].into_iter().try_for_each(|vip| stage.await_metric(&series(vip), 1.0))
+    };
     for _ in 0..3 {
-        let holder = lab.nodes().iter().find(holds).ok_or("no node holds the VIP")?;
-        holder.machine().unplug()?;
-        let has_moved = || lab.nodes().iter().filter(holds).any(|node| node.name() != holder.name());
-        lab.wait_for("a takeover", PATIENCE, has_moved)?;
-        holder.machine().plug()?;
-        let is_calm = |node: &Node| node.command().arg("status").succeed().is_ok();
-        lab.wait_for("the node to return", PATIENCE, || lab.nodes().iter().all(is_calm))?;
+        machine.unplug()?;
+        await_both_on("ha2")?;
+        machine.plug()?;
+        await_both_on("ha1")?;
+        stage.await_healthy()?;
         it.record(1);
     }
     Ok(())
