@@ -168,6 +168,8 @@ mod tests {
                 // The kernel queues connections in order: an established health check would be accepted first.
                 let client = std::net::TcpStream::connect(address).unwrap();
                 assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
+                listener.set_nonblocking(true).unwrap();
+                assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
                 checked += 1;
             }
         }
