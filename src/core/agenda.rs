@@ -5,7 +5,7 @@
 //!
 //! * an input about this VIP, or an advertisement in which its entry has changed
 //! * a change of what all VIPs share, for example the health of a backend, or the state of a member
-//! * its own deadline
+//! * its own deadline, or the end of its rest, which lasts for a second at most
 //!
 //! Skipping can't break a promise of `PROTOCOL.md`: for the election of that VIP it is the same as a pause. The simulator also checks that
 //! a round has the same outputs as one that decides all VIPs.

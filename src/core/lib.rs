@@ -665,7 +665,7 @@ impl Core {
         self.effects.revision + self.members().revision()
     }
 
-    /// How often a VIP was decided, for all VIPs together. While this number stays the same, so does the state of each VIP.
+    /// The number of decisions about VIPs so far. No VIP gets another holder without one.
     pub fn vip_decisions(&self) -> u64 {
         self.agenda.decisions
     }

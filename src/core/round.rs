@@ -14,7 +14,7 @@ use crate::supervisor::{self, Supervisor};
 use crate::timing::ARP_CONVERGENCE;
 use crate::{Core, Input, Output, Time, VipInstance};
 
-/// Delays of the policy and connections end without an event. So the loop wakes at least this often.
+/// A `preempt_delay` or the last connection of a VIP ends without an event. So the loop wakes at least this often.
 pub(crate) const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 /// The process has paused if it wakes later than half an advertisement interval, but within these limits.
 const SHORTEST_PAUSE: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(50);

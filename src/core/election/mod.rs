@@ -158,11 +158,11 @@ impl Election {
         attempt: Option<Attempt>,
         situation: &Situation<'_>,
     ) -> State {
-        // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
+        // R5. This needs no deadline: the core decides again when a member falls silent.
         if situation.holder().is_some() {
-            // This needs no deadline: the core decides again when a member falls silent.
             return Backup(None);
         }
+        // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
         let claimed_until = || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);

@@ -28,8 +28,8 @@ use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::{Cause, VipState};
 
-/// Each VIP is decided at least this often. So what may be a second late needs no deadline: the next move of a spread VIP, and a
-/// hand-over that the path checks have called for, but that had no successor so far.
+/// Each VIP is decided at least this often. Two moves have no deadline, and can be this late: that of a spread VIP, and that after failed
+/// path checks if no successor was ready at first.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One VIP on this node.

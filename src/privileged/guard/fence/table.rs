@@ -47,8 +47,8 @@ const MAX_INTERFACES: usize = 250;
 /// The bit that makes the number of a VIP the number of its extension.
 const EXTENSION: u32 = 1 << 31;
 
-/// The shortest time between two renewals of `held`, by which its elements last longer than other rules. The kernel allocates a notification
-/// for each changed element, which was a sixth of a node's CPU time with 250 VIPs.
+/// The shortest time between two renewals of the set `held`. Its elements last longer by this time, so they still outlast the addresses.
+/// A renewal is expensive with many VIPs, because the kernel allocates a notification for each changed element.
 pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
