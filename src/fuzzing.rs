@@ -1,7 +1,8 @@
 //! Targets for fuzzing: everything that reads bytes from files, other nodes or other machines.
 //!
-//! A target may return any result, but must not panic, loop or use much memory. `tests/fuzz.rs` runs all of them for a moment;
-//! `tests/README.md` has the command for a long run with `cargo fuzz`.
+//! A target may return any result, but must not panic, loop or use much memory. `tests/fuzz.rs`
+//! runs all of them for a moment; `tests/README.md` has the command for a long run with
+//! `cargo fuzz`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
@@ -45,8 +46,16 @@ pub const TARGETS: &[&str] = &[
 pub fn run(target: &str, data: &[u8]) {
     match target {
         "config" => drop(config::parse(&text(data), "file")),
-        "keepalived" => drop(import::import(&[("keepalived.conf".into(), text(data))], &[], "ha1")),
-        "haproxy" => drop(import::import(&[], &[("haproxy.cfg".into(), text(data))], "ha1")),
+        "keepalived" => drop(import::import(
+            &[("keepalived.conf".into(), text(data))],
+            &[],
+            "ha1",
+        )),
+        "haproxy" => drop(import::import(
+            &[],
+            &[("haproxy.cfg".into(), text(data))],
+            "ha1",
+        )),
         "message" => read_message(data),
         "envelope" => open_datagram(data),
         "neighbours" => {
@@ -74,23 +83,35 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
             let encoded = message::encode(&chinthe_core::Message::Advertisement(advertisement));
             vec![[&[0][..], &encoded].concat(), encoded]
         }
-        "envelope" => {
-            [&b"a message"[..], &[0; 2000]].map(|body| example_envelope(1).seal(body, ROUTE)).concat()
-        }
+        "envelope" => [&b"a message"[..], &[0; 2000]]
+            .map(|body| example_envelope(1).seal(body, ROUTE))
+            .concat(),
         "proxy_header" => {
-            let addresses =
-                ["192.0.2.1:80", "[2001:db8::1]:80"].map(|text| text.parse().ok().map(|at| (at, at)));
-            [addresses.map(proxy_header::version_1), addresses.map(proxy_header::version_2)].concat()
+            let addresses = ["192.0.2.1:80", "[2001:db8::1]:80"]
+                .map(|text| text.parse().ok().map(|at| (at, at)));
+            [
+                addresses.map(proxy_header::version_1),
+                addresses.map(proxy_header::version_2),
+            ]
+            .concat()
         }
-        "vrrp" => [0x21, 0x31].map(|kind| [&[kind, 51, 100, 1][..], &[1; 40]].concat()).into(),
+        "vrrp" => [0x21, 0x31]
+            .map(|kind| [&[kind, 51, 100, 1][..], &[1; 40]].concat())
+            .into(),
         _ => vec![Vec::new()],
     }
 }
 
-static EXAMPLE: LazyLock<Config> =
-    LazyLock::new(|| config::parse(&config::example(), "example").expect("the example is valid").0);
+static EXAMPLE: LazyLock<Config> = LazyLock::new(|| {
+    config::parse(&config::example(), "example")
+        .expect("the example is valid")
+        .0
+});
 const START: Time = Time::from_nanos(1_000_000_000);
-const ROUTE: Route = Route { from: IpAddr::V4(Ipv4Addr::LOCALHOST), to: IpAddr::V4(Ipv4Addr::LOCALHOST) };
+const ROUTE: Route = Route {
+    from: IpAddr::V4(Ipv4Addr::LOCALHOST),
+    to: IpAddr::V4(Ipv4Addr::LOCALHOST),
+};
 
 fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
@@ -107,9 +128,21 @@ fn read_message(data: &[u8]) {
 /// A header ends within the data, and its addresses can be passed on in both versions.
 fn read_proxy_header(data: &[u8]) {
     if let Header::Complete { length, addresses } = proxy_header::read(data) {
-        assert_eq!(proxy_header::read(&data[..length]), Header::Complete { length, addresses });
-        for written in [proxy_header::version_1(addresses), proxy_header::version_2(addresses)] {
-            assert_eq!(proxy_header::read(&written), Header::Complete { length: written.len(), addresses });
+        assert_eq!(
+            proxy_header::read(&data[..length]),
+            Header::Complete { length, addresses }
+        );
+        for written in [
+            proxy_header::version_1(addresses),
+            proxy_header::version_2(addresses),
+        ] {
+            assert_eq!(
+                proxy_header::read(&written),
+                Header::Complete {
+                    length: written.len(),
+                    addresses
+                }
+            );
         }
     }
 }
@@ -118,7 +151,10 @@ fn read_vrrp(data: &[u8]) {
     let _ = vrrp::Advertisement::decode_ipv4_packet(data);
     for is_ipv6 in [false, true] {
         if let Some(read) = vrrp::Advertisement::decode(data, is_ipv6) {
-            assert_eq!(vrrp::Advertisement::decode(&read.encode(ROUTE.from, ROUTE.to), is_ipv6), Some(read));
+            assert_eq!(
+                vrrp::Advertisement::decode(&read.encode(ROUTE.from, ROUTE.to), is_ipv6),
+                Some(read)
+            );
         }
     }
 }
@@ -137,13 +173,17 @@ fn open_datagram(data: &[u8]) {
 
 fn example_core() -> Core {
     static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
-        let identity = Identity { name: "ha1".into(), address: Ipv4Addr::new(192, 168, 56, 21).into() };
+        let identity = Identity {
+            name: "ha1".into(),
+            address: Ipv4Addr::new(192, 168, 56, 21).into(),
+        };
         node::core_settings(&EXAMPLE, &identity, &[0; 32])
     });
     Core::new(SETTINGS.clone(), START)
 }
 
-/// Gives the core a sequence of inputs: a byte for the kind, and what the kind needs. The time passes between them.
+/// Gives the core a sequence of inputs: a byte for the kind, and what the kind needs. The time
+/// passes between them.
 fn run_core(data: &[u8]) {
     let mut core = example_core();
     let vip = core.vips()[0].id();
@@ -156,7 +196,9 @@ fn run_core(data: &[u8]) {
         let flag = kind & 0x80 == 0;
         let input = match kind % 16 {
             0 => {
-                let Ok(message) = message::decode(rest) else { return };
+                let Ok(message) = message::decode(rest) else {
+                    return;
+                };
                 rest = &[];
                 let from = Ipv4Addr::new(192, 168, 56, 22).into();
                 Input::Received {
@@ -167,29 +209,56 @@ fn run_core(data: &[u8]) {
                     message,
                 }
             }
-            1 => Input::HealthChecked { backend, address: Some(address), success: flag },
-            2 => Input::Listening { service, listening: flag },
+            1 => Input::HealthChecked {
+                backend,
+                address: Some(address),
+                success: flag,
+            },
+            2 => Input::Listening {
+                service,
+                listening: flag,
+            },
             3 => Input::Synced,
             4 => Input::ConnectFailed { backend, address },
-            5 => Input::Held { vip, until: now + Duration::from_millis(300) },
+            5 => Input::Held {
+                vip,
+                until: now + Duration::from_millis(300),
+            },
             6 => Input::Released { vip },
-            7 => Input::HoldLost { vip, cause: Cause::AddressRemoved },
+            7 => Input::HoldLost {
+                vip,
+                cause: Cause::AddressRemoved,
+            },
             8 => Input::AddressProbed {
                 vip,
                 requested_at: now,
                 competitors: if flag { Vec::new() } else { vec![Mac([9; 6])] },
             },
-            9 => Input::AddressAnswered { vip, mac: Mac([*kind; 6]), by_ip: flag },
+            9 => Input::AddressAnswered {
+                vip,
+                mac: Mac([*kind; 6]),
+                by_ip: flag,
+            },
             10 => {
                 let state = if flag { LinkState::Up } else { LinkState::Down };
-                Input::Link { vip, state, mac: Mac([1; 6]) }
+                Input::Link {
+                    vip,
+                    state,
+                    mac: Mac([1; 6]),
+                }
             }
             11 => Input::Paused(Duration::from_secs(1)),
-            12 => Input::Neighbour { vip, address: flag.then_some(address.ip()) },
+            12 => Input::Neighbour {
+                vip,
+                address: flag.then_some(address.ip()),
+            },
             13 => Input::Shutdown,
             _ => {
                 now = now + Duration::from_micros(100 << (kind >> 4));
-                Input::Clients(chinthe_core::paths::Clients { is_full: flag, ..Default::default() })
+                Input::Clients(chinthe_core::paths::Clients {
+                    is_full: flag,
+                    ..Default::default()
+                })
             }
         };
         core.handle(input, now);

@@ -6,7 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Libraries for HTTP, TLS, DNS and gossip.
-const NETWORK_LIBRARIES: [&str; 6] = ["chitchat", "hickory-resolver", "http", "hyper", "ring", "rustls"];
+const NETWORK_LIBRARIES: [&str; 6] = [
+    "chitchat",
+    "hickory-resolver",
+    "http",
+    "hyper",
+    "ring",
+    "rustls",
+];
 
 /// File names without a meaning.
 const NAMELESS: [&str; 6] = ["utils", "util", "common", "helpers", "helper", "types"];
@@ -14,29 +21,63 @@ const NAMELESS: [&str; 6] = ["utils", "util", "common", "helpers", "helper", "ty
 /// The names of the crates in the program that `package` needs, down to `depth` levels.
 fn dependencies(package: &str, depth: u8) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--edges", "normal", "--prefix", "none", "--package", package])
+        .args([
+            "tree",
+            "--offline",
+            "--edges",
+            "normal",
+            "--prefix",
+            "none",
+            "--package",
+            package,
+        ])
         .args(["--depth", &depth.to_string()])
         .output()
         .expect("cargo runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let tree = String::from_utf8_lossy(&output.stdout);
-    tree.lines().skip(1).filter_map(|line| line.split(' ').next().map(str::to_owned)).collect()
+    tree.lines()
+        .skip(1)
+        .filter_map(|line| line.split(' ').next().map(str::to_owned))
+        .collect()
 }
 
 /// All Rust files below `folder`.
 fn sources(folder: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
-    let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
-    files.filter(|path| path.extension().is_some_and(|ending| ending == "rs")).collect()
+    let paths = fs::read_dir(folder)
+        .expect("a folder")
+        .map(|entry| entry.expect("an entry").path());
+    let files = paths.flat_map(|path| {
+        if path.is_dir() {
+            sources(&path)
+        } else {
+            vec![path]
+        }
+    });
+    files
+        .filter(|path| path.extension().is_some_and(|ending| ending == "rs"))
+        .collect()
 }
 
 #[test]
 fn the_crate_with_privileges_depends_on_no_http_tls_or_gossip() {
-    let (privileged, daemon) =
-        (dependencies("chinthe-privileged", u8::MAX), dependencies("chinthe-node", u8::MAX));
+    let (privileged, daemon) = (
+        dependencies("chinthe-privileged", u8::MAX),
+        dependencies("chinthe-node", u8::MAX),
+    );
     for library in NETWORK_LIBRARIES {
-        assert!(daemon.contains(library), "the program no longer has `{library}`: update this test");
-        assert!(!privileged.contains(library), "the crate with privileges depends on `{library}`");
+        assert!(
+            daemon.contains(library),
+            "the program no longer has `{library}`: update this test"
+        );
+        assert!(
+            !privileged.contains(library),
+            "the crate with privileges depends on `{library}`"
+        );
     }
 }
 
@@ -59,26 +100,51 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
             path.display()
         );
         let name = path.with_extension("");
-        let is_nameless = name.iter().any(|part| NAMELESS.iter().any(|word| part == *word));
-        assert!(!is_nameless, "{}: put the code where it is used", path.display());
+        let is_nameless = name
+            .iter()
+            .any(|part| NAMELESS.iter().any(|word| part == *word));
+        assert!(
+            !is_nameless,
+            "{}: put the code where it is used",
+            path.display()
+        );
     }
 }
 
 #[test]
 fn the_modules_of_the_node_import_only_from_earlier_ones() {
     let root = fs::read_to_string("src/node/lib.rs").expect("the crate's root file");
-    let order: Vec<&str> =
-        root.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';')).collect();
-    for path in sources(Path::new("src/node")).into_iter().filter(|path| !path.ends_with("node/lib.rs")) {
+    let order: Vec<&str> = root
+        .lines()
+        .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
+        .collect();
+    for path in sources(Path::new("src/node"))
+        .into_iter()
+        .filter(|path| !path.ends_with("node/lib.rs"))
+    {
         let name = path.with_extension("");
         let module = name.iter().nth(2).expect("a path below the crate");
-        let rank = order.iter().position(|known| module == *known).expect("a module of the root file");
+        let rank = order
+            .iter()
+            .position(|known| module == *known)
+            .expect("a module of the root file");
         let text = fs::read_to_string(&path).expect("source is UTF-8 text");
         let is_top = name.iter().count() == 3 || name.ends_with("mod");
-        assert!(!(is_top && text.contains("\nuse super::")), "{} imports from the root file", path.display());
+        assert!(
+            !(is_top && text.contains("\nuse super::")),
+            "{} imports from the root file",
+            path.display()
+        );
         for rest in text.split("crate::").skip(1) {
-            let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-            assert!(order[..=rank].contains(&used), "{} imports `crate::{used}`", path.display());
+            let used = rest
+                .split(|c: char| !c.is_alphanumeric() && c != '_')
+                .next()
+                .unwrap_or_default();
+            assert!(
+                order[..=rank].contains(&used),
+                "{} imports `crate::{used}`",
+                path.display()
+            );
         }
     }
 }

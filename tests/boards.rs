@@ -1,5 +1,5 @@
-//! Static checks of dashboards and rules: the rules of dashboard-linter, and that everything they refer to exists. The tests in
-//! `tests/e2e/monitoring/dashboards.rs` run their queries.
+//! Static checks of dashboards and rules: the rules of dashboard-linter, and that everything they
+//! refer to exists. The tests in `tests/e2e/monitoring/dashboards.rs` run their queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,12 +18,21 @@ fn folder() -> PathBuf {
 
 /// All dashboards by file name.
 fn boards() -> BTreeMap<String, Value> {
-    let files = fs::read_dir(folder()).expect("the folder is there").flatten().map(|entry| entry.path());
-    let boards = files.filter(|path| path.extension().is_some_and(|ending| ending == "json")).map(|path| {
-        let text = fs::read_to_string(&path).expect("it can be read");
-        let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
-        (name, serde_json::from_str(&text).expect("it is JSON"))
-    });
+    let files = fs::read_dir(folder())
+        .expect("the folder is there")
+        .flatten()
+        .map(|entry| entry.path());
+    let boards = files
+        .filter(|path| path.extension().is_some_and(|ending| ending == "json"))
+        .map(|path| {
+            let text = fs::read_to_string(&path).expect("it can be read");
+            let name = path
+                .file_stem()
+                .expect("it has a name")
+                .to_string_lossy()
+                .into_owned();
+            (name, serde_json::from_str(&text).expect("it is JSON"))
+        });
     boards.collect()
 }
 
@@ -42,28 +51,53 @@ fn panels(board: &Value) -> impl Iterator<Item = &Value> {
 
 /// Whether `.lint` has an exception for a panel, with its reason.
 fn is_excepted(rule: &str, panel: &str) -> bool {
-    let after = EXCEPTIONS.split(&format!("\n  {rule}:\n")).nth(1).unwrap_or_default();
-    let section = after.lines().take_while(|line| line.starts_with("    ")).collect::<Vec<_>>();
-    let has_reason = section.iter().any(|line| line.trim().starts_with("reason: "));
-    has_reason && section.iter().any(|line| line.trim() == format!("panel: {panel}"))
+    let after = EXCEPTIONS
+        .split(&format!("\n  {rule}:\n"))
+        .nth(1)
+        .unwrap_or_default();
+    let section = after
+        .lines()
+        .take_while(|line| line.starts_with("    "))
+        .collect::<Vec<_>>();
+    let has_reason = section
+        .iter()
+        .any(|line| line.trim().starts_with("reason: "));
+    has_reason
+        && section
+            .iter()
+            .any(|line| line.trim() == format!("panel: {panel}"))
 }
 
 #[test]
 fn there_are_four_dashboards_with_stable_ids() {
-    let ids: BTreeMap<String, String> =
-        boards().iter().map(|(file, board)| (file.clone(), text(&board["uid"]).to_owned())).collect();
+    let ids: BTreeMap<String, String> = boards()
+        .iter()
+        .map(|(file, board)| (file.clone(), text(&board["uid"]).to_owned()))
+        .collect();
     for name in ["cluster", "service", "node", "failover"] {
         assert_eq!(ids.get(name), Some(&format!("chinthe-{name}")));
     }
     for (file, board) in boards() {
-        assert_eq!((&board["schemaVersion"], &board["editable"]), (&42.into(), &false.into()), "{file}");
+        assert_eq!(
+            (&board["schemaVersion"], &board["editable"]),
+            (&42.into(), &false.into()),
+            "{file}"
+        );
         assert!(list(&board["tags"]).any(|tag| tag == "chinthe"), "{file}");
-        let links: BTreeSet<&str> = list(&board["links"]).map(|link| text(&link["type"])).collect();
+        let links: BTreeSet<&str> = list(&board["links"])
+            .map(|link| text(&link["type"]))
+            .collect();
         assert_eq!(links, BTreeSet::from(["dashboards"]), "{file}");
         let document = board.to_string();
         for target in document.split("/d/").skip(1) {
-            let id: String = target.chars().take_while(|c| c.is_alphanumeric() || *c == '-').collect();
-            assert!(ids.values().any(|known| *known == id), "{file}: no board is called {id}");
+            let id: String = target
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '-')
+                .collect();
+            assert!(
+                ids.values().any(|known| *known == id),
+                "{file}: no board is called {id}"
+            );
         }
     }
 }
@@ -71,8 +105,9 @@ fn there_are_four_dashboards_with_stable_ids() {
 #[test]
 fn the_dashboards_have_the_variables_that_the_linter_requires() {
     for (file, board) in boards() {
-        let variables: BTreeMap<&str, &Value> =
-            list(&board["templating"]["list"]).map(|v| (text(&v["name"]), v)).collect();
+        let variables: BTreeMap<&str, &Value> = list(&board["templating"]["list"])
+            .map(|v| (text(&v["name"]), v))
+            .collect();
         let source = variables["datasource"];
         assert_eq!(
             (&source["query"], &source["label"]),
@@ -81,14 +116,32 @@ fn the_dashboards_have_the_variables_that_the_linter_requires() {
         );
         for (name, label) in [("job", "Job"), ("instance", "Instance")] {
             let variable = variables[name];
-            let is = (&variable["type"], &variable["label"], &variable["multi"], &variable["allValue"]);
-            assert_eq!(is, (&"query".into(), &label.into(), &true.into(), &".+".into()), "{file}: {name}");
+            let is = (
+                &variable["type"],
+                &variable["label"],
+                &variable["multi"],
+                &variable["allValue"],
+            );
+            assert_eq!(
+                is,
+                (&"query".into(), &label.into(), &true.into(), &".+".into()),
+                "{file}: {name}"
+            );
         }
-        for (name, variable) in variables.iter().filter(|(_, variable)| variable["type"] == "query") {
-            assert_eq!(variable["datasource"]["uid"], "${datasource}", "{file}: {name}");
+        for (name, variable) in variables
+            .iter()
+            .filter(|(_, variable)| variable["type"] == "query")
+        {
+            assert_eq!(
+                variable["datasource"]["uid"], "${datasource}",
+                "{file}: {name}"
+            );
             // 2 means: update the choices when the time range changes.
             assert_eq!(variable["refresh"], 2, "{file}: {name}");
-            assert_eq!(variable["definition"], variable["query"]["query"], "{file}: {name}");
+            assert_eq!(
+                variable["definition"], variable["query"]["query"],
+                "{file}: {name}"
+            );
         }
     }
 }
@@ -99,17 +152,31 @@ fn every_panel_has_a_title_a_description_and_a_data_source() {
         let mut numbers = BTreeSet::new();
         for panel in panels(&board) {
             let title = format!("{file}: {}", panel["title"]);
-            assert!(numbers.insert(panel["id"].to_string()), "{title}: its number is another's");
+            assert!(
+                numbers.insert(panel["id"].to_string()),
+                "{title}: its number is another's"
+            );
             assert!(
                 !text(&panel["title"]).is_empty() && text(&panel["description"]).ends_with('.'),
                 "{title}"
             );
             assert_eq!(panel["datasource"]["uid"], "${datasource}", "{title}");
-            assert!(!text(&panel["fieldConfig"]["defaults"]["unit"]).is_empty(), "{title}: no unit");
-            assert!(list(&panel["fieldConfig"]["defaults"]["thresholds"]["steps"]).count() > 0, "{title}");
+            assert!(
+                !text(&panel["fieldConfig"]["defaults"]["unit"]).is_empty(),
+                "{title}: no unit"
+            );
+            assert!(
+                list(&panel["fieldConfig"]["defaults"]["thresholds"]["steps"]).count() > 0,
+                "{title}"
+            );
             assert!(list(&panel["targets"]).count() > 0, "{title}: no query");
-            let width = panel["gridPos"]["x"].as_u64().zip(panel["gridPos"]["w"].as_u64());
-            assert!(width.is_some_and(|(x, w)| x + w <= 24), "{title}: it hangs over the edge");
+            let width = panel["gridPos"]["x"]
+                .as_u64()
+                .zip(panel["gridPos"]["w"].as_u64());
+            assert!(
+                width.is_some_and(|(x, w)| x + w <= 24),
+                "{title}: it hangs over the edge"
+            );
         }
     }
 }
@@ -120,23 +187,43 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
         for panel in panels(&board) {
             for target in list(&panel["targets"]) {
                 let (title, query) = (text(&panel["title"]), text(&target["expr"]));
-                assert_eq!(target["datasource"]["uid"], "${datasource}", "{file}: {title}");
-                let selectors = query.split('{').skip(1).filter_map(|rest| rest.split('}').next());
+                assert_eq!(
+                    target["datasource"]["uid"], "${datasource}",
+                    "{file}: {title}"
+                );
+                let selectors = query
+                    .split('{')
+                    .skip(1)
+                    .filter_map(|rest| rest.split('}').next());
                 for selector in selectors {
-                    for matcher in ["job=~\"$job\"", "cluster=~\"$cluster\"", "instance=~\"$instance\""] {
-                        assert!(selector.contains(matcher), "{file}: {title}: no {matcher} in {query}");
+                    for matcher in [
+                        "job=~\"$job\"",
+                        "cluster=~\"$cluster\"",
+                        "instance=~\"$instance\"",
+                    ] {
+                        assert!(
+                            selector.contains(matcher),
+                            "{file}: {title}: no {matcher} in {query}"
+                        );
                     }
                 }
-                let ranges = query.split('[').skip(1).filter_map(|rest| rest.split(']').next());
+                let ranges = query
+                    .split('[')
+                    .skip(1)
+                    .filter_map(|rest| rest.split(']').next());
                 for range in ranges.filter(|range| *range != "$__rate_interval") {
                     let excepted = is_excepted("target-rate-interval-rule", title);
                     assert!(range == "$__range" && excepted, "{file}: {title}: {range}");
                 }
                 // A counter is only useful with a rate.
                 for (at, _) in query.match_indices("_total{") {
-                    let start = query[..at].rfind(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(0);
+                    let start = query[..at]
+                        .rfind(|c: char| !(c.is_alphanumeric() || c == '_'))
+                        .unwrap_or(0);
                     let before = &query[..=start];
-                    let counts = ["rate(", "increase(", "changes("].iter().any(|f| before.ends_with(f));
+                    let counts = ["rate(", "increase(", "changes("]
+                        .iter()
+                        .any(|f| before.ends_with(f));
                     let counts = counts || is_excepted("target-counter-agg-rule", title);
                     assert!(counts, "{file}: {title}: a bare counter in {query}");
                 }
@@ -148,22 +235,32 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
 #[test]
 fn every_exception_from_the_linter_is_needed_and_has_a_reason() {
     let boards = boards();
-    let titles: BTreeSet<&str> =
-        boards.values().flat_map(panels).map(|panel| text(&panel["title"])).collect();
-    let excepted = EXCEPTIONS.lines().filter_map(|line| line.trim().strip_prefix("panel: "));
+    let titles: BTreeSet<&str> = boards
+        .values()
+        .flat_map(panels)
+        .map(|panel| text(&panel["title"]))
+        .collect();
+    let excepted = EXCEPTIONS
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("panel: "));
     let excepted: Vec<&str> = excepted.collect();
     assert!(!excepted.is_empty());
     for panel in excepted {
         assert!(titles.contains(panel), "no panel is called {panel}");
     }
-    let rules = EXCEPTIONS.lines().filter(|line| line.starts_with("  ") && line.ends_with("-rule:")).count();
+    let rules = EXCEPTIONS
+        .lines()
+        .filter(|line| line.starts_with("  ") && line.ends_with("-rule:"))
+        .count();
     assert_eq!(EXCEPTIONS.matches("reason: ").count(), rules);
 }
 
 /// The alerts in rules.yml by name.
 fn alerts() -> BTreeMap<&'static str, &'static str> {
     let blocks = RULES.split("- alert: ").skip(1).map(|block| {
-        let (name, rest) = block.split_once('\n').expect("a block has more than a line");
+        let (name, rest) = block
+            .split_once('\n')
+            .expect("a block has more than a line");
         (name, rest)
     });
     blocks.collect()
@@ -178,22 +275,38 @@ fn every_alert_has_a_description_and_a_runbook() {
         .collect();
     let mut used = BTreeSet::new();
     for (alert, block) in alerts() {
-        for key in ["severity: ", "summary: ", "description: ", "dashboard_url: /d/chinthe-"] {
+        for key in [
+            "severity: ",
+            "summary: ",
+            "description: ",
+            "dashboard_url: /d/chinthe-",
+        ] {
             assert!(block.contains(key), "{alert}: no `{key}`");
         }
-        let link = block.lines().find_map(|line| line.trim().strip_prefix("runbook_url: RUNBOOK.md#"));
+        let link = block
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("runbook_url: RUNBOOK.md#"));
         let link = link.unwrap_or_else(|| panic!("{alert}: no paragraph"));
-        assert!(anchors.contains(link), "{alert}: RUNBOOK.md has no paragraph for it");
+        assert!(
+            anchors.contains(link),
+            "{alert}: RUNBOOK.md has no paragraph for it"
+        );
         used.insert(link.to_owned());
     }
     assert_eq!(used, anchors, "a paragraph for an alert that isn't there");
-    assert!(alerts().len() <= 20, "an operator on call has to know all of them");
+    assert!(
+        alerts().len() <= 20,
+        "an operator on call has to know all of them"
+    );
 }
 
 #[test]
 fn every_alert_fires_in_a_test() {
     for alert in alerts().keys() {
-        assert!(RULE_TESTS.contains(&format!("{{alertname=\"{alert}\"")), "{alert}");
+        assert!(
+            RULE_TESTS.contains(&format!("{{alertname=\"{alert}\"")),
+            "{alert}"
+        );
     }
 }
 
@@ -201,14 +314,25 @@ fn every_alert_fires_in_a_test() {
 fn no_tile_is_green_without_data() {
     for (file, board) in boards() {
         for panel in panels(&board).filter(|panel| panel["type"] == "stat") {
-            let (title, defaults) =
-                (format!("{file}: {}", panel["title"]), &panel["fieldConfig"]["defaults"]);
+            let (title, defaults) = (
+                format!("{file}: {}", panel["title"]),
+                &panel["fieldConfig"]["defaults"],
+            );
             // Grafana gives a tile without data the colour of the first step.
-            assert_eq!(defaults["thresholds"]["steps"][0]["color"], "gray", "{title}");
+            assert_eq!(
+                defaults["thresholds"]["steps"][0]["color"], "gray",
+                "{title}"
+            );
             assert_eq!(defaults["noValue"], "no data", "{title}");
             for target in list(&panel["targets"]) {
-                assert_eq!(target["instant"], true, "{title}: it would show the last value of a dead node");
-                assert!(!text(&target["expr"]).contains("vector("), "{title}: it has a value without data");
+                assert_eq!(
+                    target["instant"], true,
+                    "{title}: it would show the last value of a dead node"
+                );
+                assert!(
+                    !text(&target["expr"]).contains("vector("),
+                    "{title}: it has a value without data"
+                );
             }
         }
     }
@@ -226,23 +350,28 @@ fn no_panel_falls_into_a_trap_of_the_code_that_draws_it() {
                 traps.extend(is_trapped.then(|| format!("{file}: {}: {trap}", panel["title"])));
             };
             // pkg/promlib/models/query.go
-            let has_step =
-                !panel["interval"].is_null() || targets().any(|target| !target["interval"].is_null());
+            let has_step = !panel["interval"].is_null()
+                || targets().any(|target| !target["interval"].is_null());
             check(
                 has_step,
                 "a minimum step can equal the window, and then events between two windows are lost",
             );
             // TimelineChart/utils.ts
-            let by_thresholds = kind == "state-timeline" && defaults["color"]["mode"] == "thresholds";
+            let by_thresholds =
+                kind == "state-timeline" && defaults["color"]["mode"] == "thresholds";
             check(by_thresholds, "thresholds replace the states of a timeline");
             // TimelineChart/utils.ts, timeseries/utils.ts
-            let fills_gaps =
-                defaults["custom"]["spanNulls"] == true || text(&defaults["noValue"]).parse::<f64>().is_ok();
+            let fills_gaps = defaults["custom"]["spanNulls"] == true
+                || text(&defaults["noValue"]).parse::<f64>().is_ok();
             check(fills_gaps, "a dead node keeps a value");
             // heatmap/fields.ts, result_transformer.ts
-            let lacks_format = kind == "heatmap" && targets().any(|target| target["format"] != "heatmap");
+            let lacks_format =
+                kind == "heatmap" && targets().any(|target| target["format"] != "heatmap");
             check(lacks_format, "the buckets stay cumulative");
-            check(kind == "heatmap" && panel["options"]["yAxis"]["unit"].is_null(), "the axis has no unit");
+            check(
+                kind == "heatmap" && panel["options"]["yAxis"]["unit"].is_null(),
+                "the axis has no unit",
+            );
         }
     }
     assert_eq!(traps, [""; 0]);
@@ -252,7 +381,10 @@ fn no_panel_falls_into_a_trap_of_the_code_that_draws_it() {
 fn metrics_that_other_programs_have_too_are_limited_to_the_targets_of_chinthe() {
     for (file, board) in boards() {
         let targets = panels(&board).flat_map(|panel| list(&panel["targets"]));
-        for query in targets.chain(list(&board["annotations"]["list"])).map(|target| text(&target["expr"])) {
+        for query in targets
+            .chain(list(&board["annotations"]["list"]))
+            .map(|target| text(&target["expr"]))
+        {
             let shared = ["process_", "(up{", " up{"].map(|start| query.matches(start).count());
             assert_eq!(
                 shared.iter().sum::<usize>(),
@@ -267,9 +399,11 @@ fn metrics_that_other_programs_have_too_are_limited_to_the_targets_of_chinthe() 
 fn graphs_hide_series_that_are_always_zero() {
     for (file, board) in boards() {
         for panel in panels(&board).filter(|panel| panel["type"] == "timeseries") {
-            let is_filtered = list(&panel["targets"]).all(|target| text(&target["expr"]).ends_with(" > 0"));
+            let is_filtered =
+                list(&panel["targets"]).all(|target| text(&target["expr"]).ends_with(" > 0"));
             let mut overrides = list(&panel["fieldConfig"]["overrides"]);
-            let is_hidden = overrides.any(|entry| entry["matcher"]["options"]["reducer"] == "allIsZero");
+            let is_hidden =
+                overrides.any(|entry| entry["matcher"]["options"]["reducer"] == "allIsZero");
             assert!(is_filtered || is_hidden, "{file}: {}", panel["title"]);
         }
     }
@@ -278,12 +412,23 @@ fn graphs_hide_series_that_are_always_zero() {
 #[test]
 fn links_pass_only_variables_that_their_dashboard_has() {
     let boards = boards();
-    for document in boards.values().map(Value::to_string).chain([RULES.to_owned()]) {
-        for link in document.split("/d/chinthe-").skip(1).filter_map(|rest| rest.split(['"', '\n']).next()) {
+    for document in boards
+        .values()
+        .map(Value::to_string)
+        .chain([RULES.to_owned()])
+    {
+        for link in document
+            .split("/d/chinthe-")
+            .skip(1)
+            .filter_map(|rest| rest.split(['"', '\n']).next())
+        {
             let (board, parameters) = link.split_once('?').unwrap_or((link, ""));
             for parameter in parameters.split('&') {
-                let set = parameter.strip_prefix("var-").and_then(|rest| rest.split('=').next());
-                let Some(name) = set.or_else(|| parameter.strip_prefix("${")?.strip_suffix(":queryparam}"))
+                let set = parameter
+                    .strip_prefix("var-")
+                    .and_then(|rest| rest.split('=').next());
+                let Some(name) =
+                    set.or_else(|| parameter.strip_prefix("${")?.strip_suffix(":queryparam}"))
                 else {
                     continue;
                 };
@@ -298,14 +443,24 @@ fn links_pass_only_variables_that_their_dashboard_has() {
 
 #[test]
 fn notes_fire_no_alert_and_colour_no_tile() {
-    let notes = include_str!("../dashboards/README.md").lines().filter(|line| line.contains("` | note | "));
+    let notes = include_str!("../dashboards/README.md")
+        .lines()
+        .filter(|line| line.contains("` | note | "));
     let notes: Vec<&str> = notes.filter_map(|line| line.split('`').nth(1)).collect();
     assert!(notes.len() > 5);
     let boards = boards();
-    let tile = panels(&boards["cluster"]).find(|panel| panel["title"] == "Problems").expect("it is there");
-    for query in [alerts()["ChintheProblem"], text(&tile["targets"][0]["expr"])] {
+    let tile = panels(&boards["cluster"])
+        .find(|panel| panel["title"] == "Problems")
+        .expect("it is there");
+    for query in [
+        alerts()["ChintheProblem"],
+        text(&tile["targets"][0]["expr"]),
+    ] {
         for note in &notes {
-            assert!(query.split(['|', '"']).any(|kind| kind == *note), "{note}: {query}");
+            assert!(
+                query.split(['|', '"']).any(|kind| kind == *note),
+                "{note}: {query}"
+            );
         }
     }
 }

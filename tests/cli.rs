@@ -8,9 +8,9 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideEntry, OverrideList, OverrideRefused,
-    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
-    parse_backend, serve,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideEntry, OverrideList,
+    OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts,
+    Sources, bind_socket, parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
@@ -40,7 +40,8 @@ struct Node {
 
 impl Node {
     fn start(name: &str, daemon: TestDaemon) -> Self {
-        let folder = std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
+        let folder =
+            std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
         let socket = folder.join("admin.sock");
         let listeners = Listeners {
             tcp: None,
@@ -48,10 +49,17 @@ impl Node {
             node: None,
         };
         let names = HostNames::new(&[], "");
-        let sources = Sources { daemon: Box::new(daemon), events: EventLog::default(), token: None, names };
+        let sources = Sources {
+            daemon: Box::new(daemon),
+            events: EventLog::default(),
+            token: None,
+            names,
+        };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
             runtime.expect("a runtime").block_on(async {
                 tokio::select! {
                     ended = serve(listeners, sources) => panic!("it ended: {ended:?}"),
@@ -59,7 +67,11 @@ impl Node {
                 }
             });
         });
-        Self { socket, stop: Some(stop), thread: Some(thread) }
+        Self {
+            socket,
+            stop: Some(stop),
+            thread: Some(thread),
+        }
     }
 
     fn path(&self) -> &str {
@@ -72,7 +84,10 @@ impl Drop for Node {
         drop(self.stop.take());
         let ended = self.thread.take().map(thread::JoinHandle::join);
         let _ = std::fs::remove_dir_all(self.socket.parent().unwrap_or(Path::new("/nonexistent")));
-        assert!(thread::panicking() || ended.is_some_and(|ended| ended.is_ok()), "the server panicked");
+        assert!(
+            thread::panicking() || ended.is_some_and(|ended| ended.is_ok()),
+            "the server panicked"
+        );
     }
 }
 
@@ -111,19 +126,31 @@ impl Daemon for TestDaemon {
         OverrideList::default()
     }
 
-    fn set_override(&self, request: OverrideRequest, _operator: String) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(
+        &self,
+        request: OverrideRequest,
+        _operator: String,
+    ) -> oneshot::Receiver<OverrideResult> {
         let entry = |setting| OverrideEntry {
             target: request.target.clone(),
             setting,
             since: "2026-11-22T10:00:00Z".parse().expect("a valid timestamp"),
-            expires: request.duration.map(|_| "2026-11-22T10:30:00Z".parse().expect("a valid timestamp")),
+            expires: request
+                .duration
+                .map(|_| "2026-11-22T10:30:00Z".parse().expect("a valid timestamp")),
             by: "ha1".into(),
         };
-        answer(if parse_backend("myweb/web1").is_ok_and(|known| known == request.target) {
-            Ok(OverrideList { entries: request.settings.iter().cloned().map(entry).collect() })
-        } else {
-            Err(OverrideRefused::UnknownTarget("there is no such backend: did you mean `web1`?".into()))
-        })
+        answer(
+            if parse_backend("myweb/web1").is_ok_and(|known| known == request.target) {
+                Ok(OverrideList {
+                    entries: request.settings.iter().cloned().map(entry).collect(),
+                })
+            } else {
+                Err(OverrideRefused::UnknownTarget(
+                    "there is no such backend: did you mean `web1`?".into(),
+                ))
+            },
+        )
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
@@ -132,9 +159,14 @@ impl Daemon for TestDaemon {
 
     fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
-            Ok(Reloaded { config: "5f2c00ab12345678".into(), ..Reloaded::default() })
+            Ok(Reloaded {
+                config: "5f2c00ab12345678".into(),
+                ..Reloaded::default()
+            })
         } else {
-            Err(chinthe_config::ErrorReport::from_lines("error: a.toml:1:2: unknown key\nhint: remove it"))
+            Err(chinthe_config::ErrorReport::from_lines(
+                "error: a.toml:1:2: unknown key\nhint: remove it",
+            ))
         })
     }
 
@@ -182,23 +214,33 @@ fn status_of_a_cluster_with_a_problem_exits_with_3() {
     let output = run(&["status", "--socket", node.path()]);
     assert_eq!(exit_status(&output), 3, "{output:?}");
     assert!(
-        String::from_utf8_lossy(&output.stdout).contains("\ndegraded: `ha1` is not ready\n  hint: "),
+        String::from_utf8_lossy(&output.stdout)
+            .contains("\ndegraded: `ha1` is not ready\n  hint: "),
         "{output:?}"
     );
     let output = run(&["status", "--json", "--socket", node.path()]);
     assert_eq!(exit_status(&output), 3, "{output:?}");
-    assert!(serde_json::from_slice::<Status>(&output.stdout).is_ok(), "{output:?}");
+    assert!(
+        serde_json::from_slice::<Status>(&output.stdout).is_ok(),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn commands_that_set_an_override_print_it_in_one_line() {
     let node = Node::start("override", READY);
     for (arguments, line) in [
-        (&["drain", "myweb/web1", "--for", "30m"][..], "myweb/web1: drain until 2026-11-22T10:30:00Z\n"),
+        (
+            &["drain", "myweb/web1", "--for", "30m"][..],
+            "myweb/web1: drain until 2026-11-22T10:30:00Z\n",
+        ),
         (&["maint", "myweb/web1"], "myweb/web1: maint\n"),
         (&["ready", "myweb/web1"], "myweb/web1: ready\n"),
         (&["weight", "myweb/web1", "5"], "myweb/web1: weight 5\n"),
-        (&["weight", "myweb/web1", "default"], "myweb/web1: weight as configured\n"),
+        (
+            &["weight", "myweb/web1", "default"],
+            "myweb/web1: weight as configured\n",
+        ),
     ] {
         let output = run(&[arguments, &["--socket", node.path()]].concat());
         assert_eq!(exit_status(&output), 0, "{output:?}");
@@ -215,8 +257,14 @@ fn an_override_that_is_invalid_or_refused_is_an_error_with_a_hint() {
         (&["drain", "web1"], "`SERVICE/BACKEND`"),
         (&["drain", "ha1"], "`chinthe drain --node ha1`"),
         (&["ready", "ha1"], "`chinthe ready --node ha1`"),
-        (&["drain", "--node", "a b"], "`a b` is not a valid node name"),
-        (&["maint", "myweb/web1", "--for", "soon"], "`soon` is not a duration"),
+        (
+            &["drain", "--node", "a b"],
+            "`a b` is not a valid node name",
+        ),
+        (
+            &["maint", "myweb/web1", "--for", "soon"],
+            "`soon` is not a duration",
+        ),
         (
             &["ready", "myweb/web1", "--token-file", "/nonexistent"],
             "cannot read the token file `/nonexistent`",
@@ -225,7 +273,10 @@ fn an_override_that_is_invalid_or_refused_is_an_error_with_a_hint() {
         let output = run(&[arguments, &["--socket", node.path()]].concat());
         assert_eq!(exit_status(&output), 1, "{output:?}");
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(text.starts_with("error: ") && text.contains(reason) && text.contains("\nhint: "), "{text}");
+        assert!(
+            text.starts_with("error: ") && text.contains(reason) && text.contains("\nhint: "),
+            "{text}"
+        );
         assert!(output.stdout.is_empty(), "{output:?}");
     }
 }
@@ -235,7 +286,10 @@ fn a_missing_admin_socket_is_an_error_with_a_hint() {
     let output = run(&["status", "--socket", "/nonexistent/admin.sock"]);
     assert_eq!(exit_status(&output), 1, "{output:?}");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.starts_with("error: cannot connect to `/nonexistent/admin.sock`: "), "{text}");
+    assert!(
+        text.starts_with("error: cannot connect to `/nonexistent/admin.sock`: "),
+        "{text}"
+    );
     assert!(text.contains("\nhint: "), "{text}");
     assert!(output.stdout.is_empty(), "{output:?}");
 }
@@ -244,27 +298,40 @@ fn a_missing_admin_socket_is_an_error_with_a_hint() {
 fn a_missing_file_is_an_error_with_a_hint() {
     for (arguments, expected) in [
         (["check", "/nonexistent/chinthe.toml"].as_slice(), 1),
-        (&["import", "--keepalived", "/nonexistent/keepalived.conf"], 2),
+        (
+            &["import", "--keepalived", "/nonexistent/keepalived.conf"],
+            2,
+        ),
     ] {
         let output = run(arguments);
         assert_eq!(exit_status(&output), expected, "{output:?}");
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(text.starts_with("error: ") && text.contains("`/nonexistent/"), "{text}");
+        assert!(
+            text.starts_with("error: ") && text.contains("`/nonexistent/"),
+            "{text}"
+        );
         assert!(text.contains("\nhint: "), "{text}");
     }
 }
 
 #[test]
 fn a_scrape_configuration_can_be_added_to_an_existing_file() {
-    let folder = std::env::temp_dir().join(format!("chinthe-cli-prometheus-{}", std::process::id()));
+    let folder =
+        std::env::temp_dir().join(format!("chinthe-cli-prometheus-{}", std::process::id()));
     fs::create_dir_all(&folder).expect("a temporary folder can be created");
     let (config, file) = (folder.join("chinthe.toml"), folder.join("prometheus.yml"));
     let listen = "[admin]\nlisten = \"0.0.0.0:7781\"\n";
-    fs::write(&config, format!("[cluster]\nname = \"a\"\nseeds = [\"ha1\"]\n{listen}"))
-        .expect("it can be written");
+    fs::write(
+        &config,
+        format!("[cluster]\nname = \"a\"\nseeds = [\"ha1\"]\n{listen}"),
+    )
+    .expect("it can be written");
     fs::write(&file, "scrape_configs:\n  - job_name: node\n").expect("it can be written");
     let append = || {
-        let output = File::options().append(true).open(&file).expect("the file exists");
+        let output = File::options()
+            .append(true)
+            .open(&file)
+            .expect("the file exists");
         let config = config.to_str().expect("the path is text");
         chinthe(&["prometheus-config", "--config", config])
             .stdout(output)
@@ -273,7 +340,10 @@ fn a_scrape_configuration_can_be_added_to_an_existing_file() {
     };
     assert!(append().success());
     let text = fs::read_to_string(&file).expect("the file exists");
-    assert!(text.starts_with("scrape_configs:\n  - job_name: node\n  # All nodes of `a`."), "{text}");
+    assert!(
+        text.starts_with("scrape_configs:\n  - job_name: node\n  # All nodes of `a`."),
+        "{text}"
+    );
     assert_eq!(text.matches("scrape_configs:").count(), 1, "{text}");
     assert_eq!(append().code(), Some(1), "the job is there already");
     assert_eq!(fs::read_to_string(&file).expect("the file exists"), text);
@@ -293,7 +363,10 @@ fn invalid_arguments_exit_with_2() {
     ] {
         let output = run(arguments);
         assert_eq!(exit_status(&output), 2, "{output:?}");
-        assert!(output.stdout.is_empty() && !output.stderr.is_empty(), "{output:?}");
+        assert!(
+            output.stdout.is_empty() && !output.stderr.is_empty(),
+            "{output:?}"
+        );
     }
 }
 
@@ -303,8 +376,14 @@ fn a_reader_that_closes_the_pipe_is_no_error() {
     for arguments in [["--help"].as_slice(), &["status", "--socket", node.path()]] {
         let (reader, writer) = io::pipe().expect("a pipe");
         drop(reader);
-        let child = chinthe(arguments).stdout(writer).stderr(Stdio::piped()).spawn();
-        let output = child.expect("the program starts").wait_with_output().expect("it ends");
+        let child = chinthe(arguments)
+            .stdout(writer)
+            .stderr(Stdio::piped())
+            .spawn();
+        let output = child
+            .expect("the program starts")
+            .wait_with_output()
+            .expect("it ends");
         assert_eq!(exit_status(&output), 0, "{output:?}");
         assert!(output.stderr.is_empty(), "{output:?}");
     }
@@ -315,40 +394,75 @@ fn help_does_not_list_internal_commands() {
     let output = run(&["--help"]);
     assert_eq!(exit_status(&output), 0, "{output:?}");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("  status ") && !text.contains("guard") && !text.contains("lab-machine"), "{text}");
+    assert!(
+        text.contains("  status ") && !text.contains("guard") && !text.contains("lab-machine"),
+        "{text}"
+    );
 }
 
 #[test]
 fn reload_prints_the_changes_or_the_report_of_the_node() {
-    let (accepts, refuses) = (Node::start("reload", READY), Node::start("no-reload", NOT_READY));
+    let (accepts, refuses) = (
+        Node::start("reload", READY),
+        Node::start("no-reload", NOT_READY),
+    );
     let output = run(&["reload", "--socket", accepts.path()]);
     assert_eq!(exit_status(&output), 0);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "reloaded: no changes (config 5f2c00ab)\n");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "reloaded: no changes (config 5f2c00ab)\n"
+    );
     let output = run(&["reload", "--socket", refuses.path()]);
     assert_eq!(exit_status(&output), 1);
-    assert_eq!(String::from_utf8_lossy(&output.stderr), "error: a.toml:1:2: unknown key\nhint: remove it\n");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stderr),
+        "error: a.toml:1:2: unknown key\nhint: remove it\n"
+    );
     let output = run(&["reload", "--socket", "/nonexistent"]);
     assert_eq!(exit_status(&output), 1);
 }
 
 #[test]
 fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_nothing() {
-    let mut import = chinthe(&["import", "--keepalived", "tests/fixtures/post/keepalived-ha1.conf"]);
-    let output =
-        import.stdout(File::create("/dev/full").expect("it exists")).output().expect("the program starts");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("standard output"), "{output:?}");
+    let mut import = chinthe(&[
+        "import",
+        "--keepalived",
+        "tests/fixtures/post/keepalived-ha1.conf",
+    ]);
+    let output = import
+        .stdout(File::create("/dev/full").expect("it exists"))
+        .output()
+        .expect("the program starts");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("standard output"),
+        "{output:?}"
+    );
     assert_eq!(exit_status(&output), 2);
 }
 
 #[test]
 fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_request() {
     let report = |more: &[&str]| {
-        let output = run(&[&["import", "--haproxy", "tests/fixtures/post/haproxy.cfg"], more].concat());
+        let output = run(&[
+            &["import", "--haproxy", "tests/fixtures/post/haproxy.cfg"],
+            more,
+        ]
+        .concat());
         assert_eq!(exit_status(&output), 0, "{output:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let (short, verbose) = (report(&[]), report(&["--verbose"]));
-    let starts: Vec<&str> = short.lines().filter_map(|line| line.split(':').next()).collect();
-    assert_eq!(starts, ["What you have to do or decide", "1. to do", "2. to do"], "{short}");
-    assert!(verbose.starts_with("note: ") && verbose.ends_with(&short), "{verbose}");
+    let starts: Vec<&str> = short
+        .lines()
+        .filter_map(|line| line.split(':').next())
+        .collect();
+    assert_eq!(
+        starts,
+        ["What you have to do or decide", "1. to do", "2. to do"],
+        "{short}"
+    );
+    assert!(
+        verbose.starts_with("note: ") && verbose.ends_with(&short),
+        "{verbose}"
+    );
 }

@@ -1,4 +1,5 @@
-//! Validation of the configuration file: accepted values, and the message and hint for each kind of mistake.
+//! Validation of the configuration file: accepted values, and the message and hint for each kind of
+//! mistake.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -6,8 +7,8 @@ use std::time::Duration;
 
 use chinthe_config::options::{Absent, SETTINGS, Setting};
 use chinthe_config::{
-    self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_NODES, MAX_VIP_ADDRESSES, MAX_VIPS,
-    PerNode, Track, example, parse, warnings,
+    self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_NODES, MAX_VIP_ADDRESSES,
+    MAX_VIPS, PerNode, Track, example, parse, warnings,
 };
 use chinthe_core::Tracked;
 use proptest::prelude::*;
@@ -64,7 +65,8 @@ fn errors(text: &str) -> String {
 }
 
 fn lints(text: &str) -> String {
-    let (_, lints) = parse(text, "F").unwrap_or_else(|problems| panic!("refused:\n{problems}\n{text}"));
+    let (_, lints) =
+        parse(text, "F").unwrap_or_else(|problems| panic!("refused:\n{problems}\n{text}"));
     warnings("F", &lints)
 }
 
@@ -83,10 +85,16 @@ fn a_valid_file_has_no_errors_and_no_warnings() {
 fn the_proxy_serves_a_udp_service_with_forward_kernel_after_one_warning() {
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'udp' }\n\
                    backend = [{ name = 'a', address = '192.0.2.11:53' }]\n";
-    let (proxied, forwarded) = (format!("{GOOD}{service}"), format!("{GOOD}{service}forward = 'kernel'\n"));
+    let (proxied, forwarded) = (
+        format!("{GOOD}{service}"),
+        format!("{GOOD}{service}forward = 'kernel'\n"),
+    );
     assert_eq!(valid(&forwarded).services, valid(&proxied).services);
     let warnings = lints(&forwarded);
-    assert!(warnings.matches("warning").count() == 1 && warnings.contains("is for TCP"), "{warnings}");
+    assert!(
+        warnings.matches("warning").count() == 1 && warnings.contains("is for TCP"),
+        "{warnings}"
+    );
 }
 
 #[test]
@@ -105,7 +113,9 @@ fn a_disabled_service_is_validated_but_takes_no_port_and_no_part_in_an_election(
 fn the_vips_of_a_group_cannot_have_different_rules() {
     let first = with("[[vip]]", "[[vip]]\ngroup = 'g'");
     let text = |line| {
-        format!("{first}[[vip]]\nname = 'z'\naddress = '10.0.0.1'\ninterface = 'eth2'\ngroup = 'g'\n{line}")
+        format!(
+            "{first}[[vip]]\nname = 'z'\naddress = '10.0.0.1'\ninterface = 'eth2'\ngroup = 'g'\n{line}"
+        )
     };
     assert_eq!(lints(&text("")), "");
     assert!(lints(&text("priority = 7")).contains("`priority` has no effect"));
@@ -120,7 +130,10 @@ fn the_example_file_is_generated_from_the_table_of_options() {
     if committed != example() {
         let fresh = std::env::temp_dir().join("chinthe-example.toml");
         std::fs::write(&fresh, example()).expect("the temp folder takes a file");
-        panic!("config/example.toml is out of date; {} is fresh", fresh.display());
+        panic!(
+            "config/example.toml is out of date; {} is fresh",
+            fresh.display()
+        );
     }
     assert_eq!(lints(committed), "");
 }
@@ -137,8 +150,14 @@ fn options_with_their_default_value_can_be_left_out() {
     assert!(without.len() < example().len());
     assert_eq!(valid(&without), whole);
     let inline = without
-        .replace("timeout = { connect = \"5s\", client = \"50s\", server = \"50s\", queue = \"5s\" }\n", "")
-        .replace("check = { type = \"tcp\", interval = \"2s\", fall = 3, rise = 2 }\n", "");
+        .replace(
+            "timeout = { connect = \"5s\", client = \"50s\", server = \"50s\", queue = \"5s\" }\n",
+            "",
+        )
+        .replace(
+            "check = { type = \"tcp\", interval = \"2s\", fall = 3, rise = 2 }\n",
+            "",
+        );
     assert!(inline.len() + 100 < without.len());
     assert_eq!(valid(&inline), whole);
 }
@@ -149,8 +168,15 @@ fn the_example_file_has_every_option() {
         let there = example().contains(setting.key());
         assert!(there, "{}", setting.path);
         assert!(setting.meaning.ends_with('.'), "{}", setting.path);
-        let parent = setting.path.rsplit_once('.').map_or("", |(parent, _)| parent);
-        assert!(Setting::below(parent).any(|s| s.path == setting.path), "{}", setting.path);
+        let parent = setting
+            .path
+            .rsplit_once('.')
+            .map_or("", |(parent, _)| parent);
+        assert!(
+            Setting::below(parent).any(|s| s.path == setting.path),
+            "{}",
+            setting.path
+        );
     }
 }
 
@@ -161,48 +187,106 @@ fn options_have_the_documented_defaults() {
          [[vip]]\nname = \"v\"\naddress = \"10.0.0.1\"\ninterface = \"e\"\n\
          [[service]]\nname = \"s\"\nlisten = [\"*:80\"]\n[[service.backend]]\nname = \"b\"\naddress = \"h:1\"\n",
     );
-    let Config { cluster, admin, metrics, proxy, checks, vips, services, .. } = config;
+    let Config {
+        cluster,
+        admin,
+        metrics,
+        proxy,
+        checks,
+        vips,
+        services,
+        ..
+    } = config;
     assert_eq!(cluster.secret_file.to_str(), Some("/etc/chinthe/secret"));
     assert_eq!(cluster.majority_of, None);
     assert!(cluster.nodes.is_empty());
-    assert_eq!(admin.listen.map(|at| at.to_string()).as_deref(), Some("127.0.0.1:7781"));
-    assert_eq!(admin.socket.as_deref().and_then(|p| p.to_str()), Some("/run/chinthe/admin.sock"));
+    assert_eq!(
+        admin.listen.map(|at| at.to_string()).as_deref(),
+        Some("127.0.0.1:7781")
+    );
+    assert_eq!(
+        admin.socket.as_deref().and_then(|p| p.to_str()),
+        Some("/run/chinthe/admin.sock")
+    );
     assert_eq!(admin.token_file, None);
-    let shown = (metrics.detail, metrics.haproxy_compat, metrics.keepalived_compat);
+    let shown = (
+        metrics.detail,
+        metrics.haproxy_compat,
+        metrics.keepalived_compat,
+    );
     assert_eq!(shown, (Detail::Full, false, false));
-    assert_eq!((proxy.workers, proxy.max_connections, proxy.congestion_control), (None, None, None));
+    assert_eq!(
+        (
+            proxy.workers,
+            proxy.max_connections,
+            proxy.congestion_control
+        ),
+        (None, None, None)
+    );
     assert_eq!(proxy.backlog, 4096);
     let seconds = Duration::from_secs;
-    assert_eq!((checks[0].interval, checks[0].timeout), (seconds(2), seconds(2)));
+    assert_eq!(
+        (checks[0].interval, checks[0].timeout),
+        (seconds(2), seconds(2))
+    );
     assert_eq!((checks[0].fall, checks[0].rise), (3, 2));
     assert_eq!(vips[0].priority, PerNode::all(100));
     assert_eq!(vips[0].preempt, PerNode::all(true));
     assert_eq!(vips[0].advertisement_interval, Duration::from_millis(100));
-    assert_eq!((vips[0].addresses[0].prefix, vips[0].track.len()), (None, 0));
+    assert_eq!(
+        (vips[0].addresses[0].prefix, vips[0].track.len()),
+        (None, 0)
+    );
     let service = &services[0];
     assert_eq!(service.balance, Balance::RoundRobin);
     assert_eq!(service.listen[0].to_string(), "0.0.0.0:80");
     assert_eq!(service.max_connections, None);
     let timeout = service.timeout;
-    assert_eq!((timeout.connect, timeout.client, timeout.server), (seconds(5), seconds(50), seconds(50)));
     assert_eq!(
-        (service.backends[0].check.interval, service.backends[0].check.timeout),
+        (timeout.connect, timeout.client, timeout.server),
+        (seconds(5), seconds(50), seconds(50))
+    );
+    assert_eq!(
+        (
+            service.backends[0].check.interval,
+            service.backends[0].check.timeout
+        ),
         (seconds(2), seconds(2))
     );
-    assert_eq!((service.backends[0].check.fall, service.backends[0].check.rise), (3, 2));
+    assert_eq!(
+        (
+            service.backends[0].check.fall,
+            service.backends[0].check.rise
+        ),
+        (3, 2)
+    );
     assert_eq!(service.backends[0].weight, 1);
     assert_eq!(service.backends[0].address, Endpoint::Name("h".into(), 1));
 }
 
 #[test]
 fn the_timeout_of_a_check_is_its_interval_by_default() {
-    let text = with("command = [\"/bin/true\"]", "command = [\"/bin/true\"]\ninterval = \"7s\"");
+    let text = with(
+        "command = [\"/bin/true\"]",
+        "command = [\"/bin/true\"]\ninterval = \"7s\"",
+    );
     assert_eq!(valid(&text).checks[0].timeout, Duration::from_secs(7));
-    let text = with("[[service.backend]]", "check.interval = \"1500ms\"\n\n[[service.backend]]");
-    assert_eq!(valid(&text).services[0].backends[0].check.timeout, Duration::from_millis(1500));
-    let text =
-        with("[[service.backend]]", "check = { interval = \"2s\", timeout = \"1s\" }\n\n[[service.backend]]");
-    assert_eq!(valid(&text).services[0].backends[0].check.timeout, Duration::from_secs(1));
+    let text = with(
+        "[[service.backend]]",
+        "check.interval = \"1500ms\"\n\n[[service.backend]]",
+    );
+    assert_eq!(
+        valid(&text).services[0].backends[0].check.timeout,
+        Duration::from_millis(1500)
+    );
+    let text = with(
+        "[[service.backend]]",
+        "check = { interval = \"2s\", timeout = \"1s\" }\n\n[[service.backend]]",
+    );
+    assert_eq!(
+        valid(&text).services[0].backends[0].check.timeout,
+        Duration::from_secs(1)
+    );
 }
 
 #[test]
@@ -217,20 +301,38 @@ fn nodes_without_a_value_of_their_own_have_the_default() {
     let vip = &valid(&text).vips[0];
     assert_eq!(vip.interface.on("ha3").map(String::as_str), Some("ens3"));
     assert_eq!(vip.interface.on("ha2"), None);
-    assert_eq!((vip.preempt.on("ha1"), vip.preempt.on("ha2")), (Some(&true), Some(&false)));
+    assert_eq!(
+        (vip.preempt.on("ha1"), vip.preempt.on("ha2")),
+        (Some(&true), Some(&false))
+    );
 }
 
 #[test]
 fn track_refers_to_services_and_checks() {
-    let Config { vips, services, checks, .. } = good();
+    let Config {
+        vips,
+        services,
+        checks,
+        ..
+    } = good();
     let (track, service, check) = (&vips[0].track, &services[0], &checks[0]);
     assert_eq!(
         track[0],
-        Track { what: Tracked::Service(service.id), name: service.name.clone(), weight: 2, reverse: false }
+        Track {
+            what: Tracked::Service(service.id),
+            name: service.name.clone(),
+            weight: 2,
+            reverse: false
+        }
     );
     assert_eq!(
         track[1],
-        Track { what: Tracked::Check(check.id), name: check.name.clone(), weight: -10, reverse: false }
+        Track {
+            what: Tracked::Check(check.id),
+            name: check.name.clone(),
+            weight: -10,
+            reverse: false
+        }
     );
 }
 
@@ -257,7 +359,10 @@ fn seeds_are_addresses_or_names_with_or_without_port() {
 fn a_backend_can_have_the_name_of_service_records() {
     let text = with("\"192.168.56.11:80\"", "\"_postgresql._tcp.db.example\"");
     let address = &valid(&text).services[0].backends[0].address;
-    assert_eq!(*address, Endpoint::Service("_postgresql._tcp.db.example".into()));
+    assert_eq!(
+        *address,
+        Endpoint::Service("_postgresql._tcp.db.example".into())
+    );
     assert_eq!(address.host(), "db.example");
 }
 
@@ -270,11 +375,19 @@ fn empty_text_turns_the_admin_addresses_off() {
 
 #[test]
 fn a_vip_can_have_several_addresses() {
-    let text =
-        with("address = \"192.168.56.69/24\"", "addresses = [\"192.168.56.69\", \"192.168.56.70/32\"]");
+    let text = with(
+        "address = \"192.168.56.69/24\"",
+        "addresses = [\"192.168.56.69\", \"192.168.56.70/32\"]",
+    );
     let addresses = &valid(&text).vips[0].addresses;
     let ips: Vec<IpAddr> = addresses.iter().map(|address| address.ip).collect();
-    assert_eq!(ips, ["192.168.56.69".parse::<IpAddr>().expect("one"), "192.168.56.70".parse().expect("one")]);
+    assert_eq!(
+        ips,
+        [
+            "192.168.56.69".parse::<IpAddr>().expect("one"),
+            "192.168.56.70".parse().expect("one")
+        ]
+    );
     assert_eq!((addresses[0].prefix, addresses[1].prefix), (None, Some(32)));
 }
 
@@ -288,7 +401,13 @@ fn the_outer_addresses_of_a_subnet_without_broadcast_can_be_vips() {
         "2001:db8::/127",
         "2001:db8::ffff/112",
     ] {
-        assert_eq!(valid(&with("192.168.56.69/24", address)).vips[0].addresses.len(), 1, "{address}");
+        assert_eq!(
+            valid(&with("192.168.56.69/24", address)).vips[0]
+                .addresses
+                .len(),
+            1,
+            "{address}"
+        );
     }
 }
 
@@ -296,11 +415,18 @@ fn the_outer_addresses_of_a_subnet_without_broadcast_can_be_vips() {
 fn only_the_address_owner_can_share_its_own_address() {
     let own = with("192.168.56.69/24", "192.168.56.21/24");
     assert_eq!(
-        errors(&own.replace("ha2 = 100", "ha2 = 255")).lines().count(),
+        errors(&own.replace("ha2 = 100", "ha2 = 255"))
+            .lines()
+            .count(),
         2,
         "this is not the address of ha2"
     );
-    assert_eq!(valid(&own.replace("ha1 = 101", "ha1 = 255")).vips[0].priority.on("ha1"), Some(&255));
+    assert_eq!(
+        valid(&own.replace("ha1 = 101", "ha1 = 255")).vips[0]
+            .priority
+            .on("ha1"),
+        Some(&255)
+    );
     let unnamed = own.replace("ha1 = \"192.168.56.21\"\n", "");
     assert!(errors(&unnamed).contains("a node in `seeds`"));
     assert!(errors(&unnamed.replace("ha2 = 100", "ha2 = 255")).contains("a node in `seeds`"));
@@ -309,16 +435,33 @@ fn only_the_address_owner_can_share_its_own_address() {
 
 #[test]
 fn the_numbers_of_backends_and_of_checks_are_limited() {
-    let backend = |n| format!("[[service.backend]]\nname = 'x{n}'\naddress = '10.0.0.1:{}'\n", 1 + n);
+    let backend = |n| {
+        format!(
+            "[[service.backend]]\nname = 'x{n}'\naddress = '10.0.0.1:{}'\n",
+            1 + n
+        )
+    };
     let service = "[[service]]\nname = 'many'\nlisten = ['0.0.0.0:2000']\n";
-    let others: usize = good().services.iter().map(|service| service.backends.len()).sum();
-    let backends = |count| [GOOD, service, &(others..count).map(backend).collect::<String>()].concat();
+    let others: usize = good()
+        .services
+        .iter()
+        .map(|service| service.backends.len())
+        .sum();
+    let backends = |count| {
+        [
+            GOOD,
+            service,
+            &(others..count).map(backend).collect::<String>(),
+        ]
+        .concat()
+    };
     valid(&backends(config::MAX_BACKENDS));
     assert!(
         errors(&backends(config::MAX_BACKENDS + 1))
             .contains("10001 backends are more than the limit of 10000")
     );
-    let checks = (0..=config::MAX_CHECKS).map(|n| format!("[[check]]\nname = 'x{n}'\ncommand = ['true']\n"));
+    let checks =
+        (0..=config::MAX_CHECKS).map(|n| format!("[[check]]\nname = 'x{n}'\ncommand = ['true']\n"));
     assert!(
         errors(&(GOOD.to_owned() + &checks.collect::<String>()))
             .contains("checks are more than the limit of 1000")
@@ -340,10 +483,18 @@ fn the_number_of_vips_and_of_their_addresses_is_limited() {
     assert_eq!(valid(&vips(MAX_VIPS)).vips.len(), MAX_VIPS);
     assert!(errors(&vips(MAX_VIPS + 1)).contains("the limit of 500"));
     let addresses = |count: usize| {
-        let all: Vec<String> = (0..count).map(|n| format!("\"10.0.{}.{}\"", n / 200, 1 + n % 200)).collect();
-        with("address = \"192.168.56.69/24\"", &format!("addresses = [{}]", all.join(", ")))
+        let all: Vec<String> = (0..count)
+            .map(|n| format!("\"10.0.{}.{}\"", n / 200, 1 + n % 200))
+            .collect();
+        with(
+            "address = \"192.168.56.69/24\"",
+            &format!("addresses = [{}]", all.join(", ")),
+        )
     };
-    assert_eq!(valid(&addresses(MAX_VIP_ADDRESSES)).vips[0].addresses.len(), MAX_VIP_ADDRESSES);
+    assert_eq!(
+        valid(&addresses(MAX_VIP_ADDRESSES)).vips[0].addresses.len(),
+        MAX_VIP_ADDRESSES
+    );
     assert!(errors(&addresses(MAX_VIP_ADDRESSES + 1)).contains("the limit of 1000"));
 }
 
@@ -353,7 +504,11 @@ fn each_mistake_has_its_message_and_hint() {
     let table = include_str!("config/mistakes.txt");
     let mut wrong = String::new();
     let mut count = 0;
-    for case in table.split("\n====\n").map(str::trim).filter(|case| !case.is_empty()) {
+    for case in table
+        .split("\n====\n")
+        .map(str::trim)
+        .filter(|case| !case.is_empty())
+    {
         let [from, to, expected] = case.split("\n--\n").collect::<Vec<_>>()[..] else {
             panic!("a case has three parts:\n{case}");
         };
@@ -371,7 +526,11 @@ fn each_mistake_has_its_message_and_hint() {
 fn each_warning_has_its_message_and_hint() {
     let table = include_str!("config/warnings.txt");
     let mut wrong = String::new();
-    for case in table.split("\n====\n").map(str::trim).filter(|case| !case.is_empty()) {
+    for case in table
+        .split("\n====\n")
+        .map(str::trim)
+        .filter(|case| !case.is_empty())
+    {
         let [from, to, expected] = case.split("\n--\n").collect::<Vec<_>>()[..] else {
             panic!("a case has three parts:\n{case}");
         };
@@ -393,13 +552,16 @@ fn all_mistakes_are_reported_in_the_files_order() {
     let problems = parse(&text, "F").expect_err("five mistakes");
     let lines: Vec<usize> = problems.list.iter().map(|problem| problem.line).collect();
     assert_eq!(lines, [1, 2, 16, 18, 22, 26]);
-    assert!(problems.list.iter().all(|problem| problem.hint.is_some()), "{problems}");
+    assert!(
+        problems.list.iter().all(|problem| problem.hint.is_some()),
+        "{problems}"
+    );
 }
 
 #[test]
 fn a_syntax_error_hides_no_other_mistake_and_causes_no_wrong_one() {
-    let text =
-        with("name = \"myweb\"", "name = myweb").replace("interface = \"eth1\"", "interfaze = \"eth1\"");
+    let text = with("name = \"myweb\"", "name = myweb")
+        .replace("interface = \"eth1\"", "interfaze = \"eth1\"");
     assert_eq!(
         errors(&text),
         "error: F:2:8: string values must be quoted\n\
@@ -413,7 +575,10 @@ fn a_syntax_error_hides_no_other_mistake_and_causes_no_wrong_one() {
 fn a_too_large_file_is_refused() {
     let text = format!("{GOOD}#{}", "x".repeat(LARGEST_FILE));
     let text = errors(&text);
-    assert!(text.starts_with("error: F:1:1: the file has more than 1048576 bytes"), "{text}");
+    assert!(
+        text.starts_with("error: F:1:1: the file has more than 1048576 bytes"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -461,8 +626,13 @@ proptest! {
 #[test]
 fn a_file_can_name_64_nodes() {
     let nodes = |count: usize| {
-        let lines: Vec<String> = (1..=count).map(|node| format!("ha{node} = '192.0.2.{node}'")).collect();
-        format!("[cluster]\nname = 'a'\nseeds = []\n[cluster.nodes]\n{}\n", lines.join("\n"))
+        let lines: Vec<String> = (1..=count)
+            .map(|node| format!("ha{node} = '192.0.2.{node}'"))
+            .collect();
+        format!(
+            "[cluster]\nname = 'a'\nseeds = []\n[cluster.nodes]\n{}\n",
+            lines.join("\n")
+        )
     };
     assert_eq!(valid(&nodes(MAX_NODES)).cluster.nodes.len(), 64);
     assert!(errors(&nodes(MAX_NODES + 1)).contains("65 nodes are more than the limit of 64"));
@@ -477,8 +647,20 @@ fn a_file_with_removed_options_loads_with_a_warning_for_each() {
         );
         parse(&text, "F").expect("the file loads")
     };
-    let (config, warnings) = file(["spin = '50us'\nsplice = false", "preempt_when_connections_below = 5"]);
+    let (config, warnings) = file([
+        "spin = '50us'\nsplice = false",
+        "preempt_when_connections_below = 5",
+    ]);
     assert_eq!(config, file(["", ""]).0);
-    assert_eq!(warnings.iter().map(|warning| warning.line).collect::<Vec<_>>(), [5, 6, 11]);
-    assert_eq!(warnings[0].message, "`proxy.spin` was removed in 0.3.0, and has no effect");
+    assert_eq!(
+        warnings
+            .iter()
+            .map(|warning| warning.line)
+            .collect::<Vec<_>>(),
+        [5, 6, 11]
+    );
+    assert_eq!(
+        warnings[0].message,
+        "`proxy.spin` was removed in 0.3.0, and has no effect"
+    );
 }

@@ -1,4 +1,5 @@
-//! The Markdown files: every command, configuration and link in them works, and their generated tables are up to date.
+//! The Markdown files: every command, configuration and link in them works, and their generated
+//! tables are up to date.
 
 mod markdown;
 mod versions;
@@ -29,7 +30,10 @@ const SHELLS: [&str; 3] = ["sh", "bash", "shell"];
 
 /// The first cells of the table with this header, without quotes.
 fn first_column(text: &str, header: &str) -> BTreeSet<String> {
-    let rows = text.lines().skip_while(|line| !line.starts_with(header)).skip(2);
+    let rows = text
+        .lines()
+        .skip_while(|line| !line.starts_with(header))
+        .skip(2);
     let rows = rows.take_while(|line| line.starts_with('|'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
     let cells: BTreeSet<String> = cells.map(|cell| cell.trim().replace('`', "")).collect();
@@ -41,9 +45,14 @@ fn first_column(text: &str, header: &str) -> BTreeSet<String> {
 fn public_commands() -> Vec<(Vec<String>, clap::Command)> {
     fn collect(before: &[String], command: &clap::Command) -> Vec<(Vec<String>, clap::Command)> {
         let words = [before, &[command.get_name().to_owned()]].concat();
-        let public = command.get_subcommands().filter(|below| !below.is_hide_set());
+        let public = command
+            .get_subcommands()
+            .filter(|below| !below.is_hide_set());
         let below = public.flat_map(|below| collect(&words, below));
-        [(words.clone(), command.clone())].into_iter().chain(below).collect()
+        [(words.clone(), command.clone())]
+            .into_iter()
+            .chain(below)
+            .collect()
     }
     collect(&[], &chinthe::cli::definition())
 }
@@ -58,16 +67,23 @@ fn chinthe_arguments(words: &[String]) -> Option<&[String]> {
         return words.splitn(2, |word| word == "--").nth(1);
     }
     let at = words.windows(2).position(|pair| {
-        is_chinthe(&pair[0]) && chinthe::cli::definition().find_subcommand(&pair[1]).is_some()
+        is_chinthe(&pair[0])
+            && chinthe::cli::definition()
+                .find_subcommand(&pair[1])
+                .is_some()
     })?;
     Some(&words[at + 1..])
 }
 
-/// Gives the arguments to the program's own parser. A sentence may name a command or an option without the values that it needs.
+/// Gives the arguments to the program's own parser. A sentence may name a command or an option
+/// without the values that it needs.
 fn parse(arguments: &[String], is_in_sentence: bool) -> Result<(), String> {
     let words = std::iter::once("chinthe").chain(arguments.iter().map(String::as_str));
-    let Err(error) = chinthe::cli::definition().try_get_matches_from(words) else { return Ok(()) };
-    let lacks_value = error.get(ContextKind::InvalidValue) == Some(&ContextValue::String(String::new()));
+    let Err(error) = chinthe::cli::definition().try_get_matches_from(words) else {
+        return Ok(());
+    };
+    let lacks_value =
+        error.get(ContextKind::InvalidValue) == Some(&ContextValue::String(String::new()));
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(()),
         ErrorKind::MissingRequiredArgument if is_in_sentence => Ok(()),
@@ -80,14 +96,22 @@ fn parse(arguments: &[String], is_in_sentence: bool) -> Result<(), String> {
 fn assert_no_mistakes(mut find: impl FnMut(&Page) -> Vec<String>) {
     let mut mistakes = String::new();
     for page in Page::all() {
-        mistakes.extend(find(&page).iter().map(|mistake| format!("\n{}: {mistake}", page.path.display())));
+        mistakes.extend(
+            find(&page)
+                .iter()
+                .map(|mistake| format!("\n{}: {mistake}", page.path.display())),
+        );
     }
     assert!(mistakes.is_empty(), "{mistakes}");
 }
 
-/// Compares the generated part `name` of a file. If it is out of date, writes the new file beside the build.
+/// Compares the generated part `name` of a file. If it is out of date, writes the new file beside
+/// the build.
 fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
-    let (begin, end) = (format!("<!-- {name}: generated"), format!("<!-- end of {name} -->"));
+    let (begin, end) = (
+        format!("<!-- {name}: generated"),
+        format!("<!-- end of {name} -->"),
+    );
     let start = text.find(&begin).expect("the part has a begin");
     let start = start + text[start..].find('\n').expect("the comment ends") + 1;
     let stop = text.find(&end).expect("the part has an end");
@@ -95,7 +119,10 @@ fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
         let fresh = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(path.replace('/', "-"));
         let new = format!("{}{expected}{}", &text[..start], &text[stop..]);
         fs::write(&fresh, new).expect("the build's folder is writable");
-        panic!("the {name} in {path} are out of date: cp {} {path}", fresh.display());
+        panic!(
+            "the {name} in {path} are out of date: cp {} {path}",
+            fresh.display()
+        );
     }
 }
 
@@ -104,14 +131,18 @@ fn the_first_page_is_short_and_begins_with_the_two_commands() {
     assert!(README.lines().count() < 160);
     let first: Vec<&str> = README.lines().take(25).collect();
     for command in ["cargo run -- lab --script demo", "tests/run"] {
-        assert!(first.iter().any(|line| line.starts_with(command)), "`{command}`");
+        assert!(
+            first.iter().any(|line| line.starts_with(command)),
+            "`{command}`"
+        );
     }
 }
 
 #[test]
 fn the_page_of_limits_has_at_most_15_items() {
     let lines = include_str!("../config/guide/limits.md").lines();
-    let items = lines.filter(|line| line.starts_with(|first: char| first.is_ascii_digit() || first == '*'));
+    let items =
+        lines.filter(|line| line.starts_with(|first: char| first.is_ascii_digit() || first == '*'));
     assert!((1..=15).contains(&items.count()));
 }
 
@@ -119,10 +150,16 @@ fn the_page_of_limits_has_at_most_15_items() {
 fn the_parser_accepts_every_command_of_chinthe_in_the_documentation() {
     let mut count = 0;
     assert_no_mistakes(|page| {
-        let outputs = page.blocks(&["text", "console"]).into_iter().flat_map(str::lines);
+        let outputs = page
+            .blocks(&["text", "console"])
+            .into_iter()
+            .flat_map(str::lines);
         let prompts = outputs.filter_map(|line| line.strip_prefix("$ "));
-        let scripts =
-            page.blocks(&SHELLS).into_iter().chain(prompts).map(|script| (script.to_owned(), false));
+        let scripts = page
+            .blocks(&SHELLS)
+            .into_iter()
+            .chain(prompts)
+            .map(|script| (script.to_owned(), false));
         let mut mistakes = Vec::new();
         for (script, is_in_sentence) in scripts.chain(page.inline_code().map(|code| (code, true))) {
             for words in shell::commands(&script.replace('…', "")) {
@@ -142,13 +179,18 @@ fn every_block_of_commands_is_a_valid_script_and_its_programs_from_this_reposito
     assert_no_mistakes(|page| {
         let mut mistakes = Vec::new();
         for script in page.blocks(&SHELLS) {
-            let syntax = Command::new("bash").args(["-n", "-c", script]).output().expect("bash starts");
+            let syntax = Command::new("bash")
+                .args(["-n", "-c", script])
+                .output()
+                .expect("bash starts");
             if !syntax.status.success() {
                 mistakes.push(String::from_utf8_lossy(&syntax.stderr).into_owned());
             }
             for words in shell::commands(script) {
                 let program = Path::new(&words[0]);
-                let is_ours = [".ci", "config", "tests"].iter().any(|folder| program.starts_with(folder));
+                let is_ours = [".ci", "config", "tests"]
+                    .iter()
+                    .any(|folder| program.starts_with(folder));
                 if is_ours && !program.exists() {
                     mistakes.push(format!("there is no `{}`", words[0]));
                 }
@@ -164,11 +206,17 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
         let mut mistakes = Vec::new();
         for text in page.blocks(&["toml"]) {
             if text.contains("[cluster]") && text.contains("\nseeds = ") {
-                mistakes.extend(config::parse(text, "block").err().map(|errors| format!("{errors:?}")));
+                mistakes.extend(
+                    config::parse(text, "block")
+                        .err()
+                        .map(|errors| format!("{errors:?}")),
+                );
                 continue;
             }
             // The keys below `[cluster.nodes]` are names of nodes.
-            let lines = text.lines().take_while(|line| !line.starts_with("[cluster.nodes]"));
+            let lines = text
+                .lines()
+                .take_while(|line| !line.starts_with("[cluster.nodes]"));
             let keys = lines.filter_map(|line| Some(line.split_once(" = ")?.0));
             let keys = keys.filter(|key| key.chars().all(|c| c.is_alphanumeric() || c == '_'));
             let unknown = keys.filter(|key| !SETTINGS.iter().any(|setting| setting.key() == *key));
@@ -178,16 +226,25 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
     });
 }
 
-/// Writes the manual pages into a directory with this name. Returns a function that reads the examples of one page.
+/// Writes the manual pages into a directory with this name. Returns a function that reads the
+/// examples of one page.
 fn manual_examples(name: &str) -> impl Fn(&str) -> String {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let written = Command::new(env!("CARGO_BIN_EXE_chinthe")).arg("man").arg(&folder).status();
+    let written = Command::new(env!("CARGO_BIN_EXE_chinthe"))
+        .arg("man")
+        .arg(&folder)
+        .status();
     assert!(written.expect("the program starts").success());
     move |file| {
         let page = fs::read_to_string(folder.join(file)).expect("the page exists");
-        let section = page.split_once(".SH EXAMPLES\n.nf\n").and_then(|(_, rest)| rest.split_once(".fi\n"));
+        let section = page
+            .split_once(".SH EXAMPLES\n.nf\n")
+            .and_then(|(_, rest)| rest.split_once(".fi\n"));
         let (section, _) = section.unwrap_or_else(|| panic!("{file} has no examples"));
-        section.replace("\\-", "-").replace("\\*(Aq", "'").replace("\\\\", "\\")
+        section
+            .replace("\\-", "-")
+            .replace("\\*(Aq", "'")
+            .replace("\\\\", "\\")
     }
 }
 
@@ -196,8 +253,14 @@ fn every_manual_page_has_examples_that_the_parser_accepts() {
     let examples = manual_examples("manual");
     for (words, _) in public_commands() {
         let commands = shell::commands(&examples(&format!("man1/{}.1", words.join("-"))));
-        assert!(commands.iter().any(|command| command.starts_with(&words)), "{words:?}: {commands:?}");
-        for arguments in commands.iter().filter_map(|command| chinthe_arguments(command)) {
+        assert!(
+            commands.iter().any(|command| command.starts_with(&words)),
+            "{words:?}: {commands:?}"
+        );
+        for arguments in commands
+            .iter()
+            .filter_map(|command| chinthe_arguments(command))
+        {
             assert_eq!(parse(arguments, false), Ok(()));
         }
     }
@@ -206,7 +269,9 @@ fn every_manual_page_has_examples_that_the_parser_accepts() {
 
 #[test]
 fn the_operating_guide_has_the_exit_status_of_every_command() {
-    let commands = public_commands().into_iter().filter(|(words, _)| words.len() == 2);
+    let commands = public_commands()
+        .into_iter()
+        .filter(|(words, _)| words.len() == 2);
     let commands: BTreeSet<String> = commands.map(|(words, _)| words.join(" ")).collect();
     assert_eq!(first_column(REFERENCE, "| command | exit status"), commands);
 }
@@ -214,34 +279,54 @@ fn the_operating_guide_has_the_exit_status_of_every_command() {
 #[test]
 fn the_first_page_shows_the_configuration_that_init_writes() {
     let page = Page::new(Path::new("README.md"), README);
-    let [shown] = page.blocks(&["toml"])[..] else { panic!("the first page has one configuration") };
+    let [shown] = page.blocks(&["toml"])[..] else {
+        panic!("the first page has one configuration")
+    };
     let digest = |text: &str| {
         let (config, _) = config::parse(text, "it").expect("the configuration is valid");
         config::digest(&config)
     };
     // The manual page has the output of `init`, in another subnet.
     let written = manual_examples("manual-of-init")("man5/chinthe.toml.5");
-    assert_eq!(digest(shown), digest(&written.replace("192.0.2.", "192.168.56.")));
+    assert_eq!(
+        digest(shown),
+        digest(&written.replace("192.0.2.", "192.168.56."))
+    );
 }
 
 #[test]
 fn the_operating_guide_has_all_options() {
-    assert_generated("config/guide/reference.md", REFERENCE, "options", &config::reference());
+    assert_generated(
+        "config/guide/reference.md",
+        REFERENCE,
+        "options",
+        &config::reference(),
+    );
 }
 
 #[test]
 fn the_list_of_metrics_is_complete() {
     let scrape = example_scrape();
     let rows = metrics(&scrape).into_iter();
-    let rows = rows.map(|(name, help, labels)| format!("| `{name}` | {} | {help} |\n", labels.join(", ")));
-    let table = format!("| metric | labels | meaning |\n|---|---|---|\n{}", rows.collect::<String>());
+    let rows =
+        rows.map(|(name, help, labels)| format!("| `{name}` | {} | {help} |\n", labels.join(", ")));
+    let table = format!(
+        "| metric | labels | meaning |\n|---|---|---|\n{}",
+        rows.collect::<String>()
+    );
     assert_generated("dashboards/README.md", DASHBOARDS, "metrics", &table);
     // A metric is in the scrape only if the example has a value for it.
-    let sources =
-        ["counters", "metrics", "status_metrics"].map(|file| format!("src/report/telemetry/{file}.rs"));
+    let sources = ["counters", "metrics", "status_metrics"]
+        .map(|file| format!("src/report/telemetry/{file}.rs"));
     for source in sources.map(|path| fs::read_to_string(path).expect("the file exists")) {
-        for name in source.split('"').filter(|text| text.starts_with("chinthe_") && !text.ends_with('_')) {
-            assert!(table.contains(&format!("| `{name}` |")), "the example has no `{name}`");
+        for name in source
+            .split('"')
+            .filter(|text| text.starts_with("chinthe_") && !text.ends_with('_'))
+        {
+            assert!(
+                table.contains(&format!("| `{name}` |")),
+                "the example has no `{name}`"
+            );
         }
     }
 }
@@ -275,7 +360,10 @@ fn example_scrape() -> String {
         services: vec![Service {
             enabled: true,
             is_relayed: true,
-            traffic: ServiceTraffic { rejected: vec![("f", 0)], ..ServiceTraffic::default() },
+            traffic: ServiceTraffic {
+                rejected: vec![("f", 0)],
+                ..ServiceTraffic::default()
+            },
             backends: vec![Backend {
                 traffic: BackendTraffic {
                     connect_failures: vec![("f", 0)],
@@ -286,8 +374,15 @@ fn example_scrape() -> String {
             }],
             ..Service::default()
         }],
-        checks: vec![Check { name: "g".into(), health: Verdict::Unknown, reason: None }],
-        daemon: DaemonCounters { admin_requests: vec![("/", 200, 0)], ..DaemonCounters::default() },
+        checks: vec![Check {
+            name: "g".into(),
+            health: Verdict::Unknown,
+            reason: None,
+        }],
+        daemon: DaemonCounters {
+            admin_requests: vec![("/", 200, 0)],
+            ..DaemonCounters::default()
+        },
         ..Status::default()
     };
     Metrics::new(&config, "").render(MetricsFormat::Text, &status)
@@ -297,10 +392,18 @@ fn example_scrape() -> String {
 fn metrics(scrape: &str) -> Vec<(&str, &str, Vec<&str>)> {
     let mut metrics: Vec<(&str, &str, Vec<&str>)> = Vec::new();
     for line in scrape.lines() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
+        if let Some((name, help)) = line
+            .strip_prefix("# HELP ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             metrics.push((name, help, Vec::new()));
-        } else if let (Some((_, labels)), Some((_, _, known))) = (line.split_once('{'), metrics.last_mut()) {
-            let names = labels.split("\",").filter_map(|pair| pair.split_once('=')).map(|(name, _)| name);
+        } else if let (Some((_, labels)), Some((_, _, known))) =
+            (line.split_once('{'), metrics.last_mut())
+        {
+            let names = labels
+                .split("\",")
+                .filter_map(|pair| pair.split_once('='))
+                .map(|(name, _)| name);
             for name in names.filter(|name| *name != "le") {
                 if !known.contains(&name) {
                     known.push(name);
@@ -315,10 +418,17 @@ fn metrics(scrape: &str) -> Vec<(&str, &str, Vec<&str>)> {
 fn the_list_of_events_is_complete() {
     let rows = VOCABULARY.iter().map(|event| {
         let level = event.level.as_str().to_lowercase();
-        format!("| `{}` | {level} | {} | {} |\n", event.name, event.fields.join(", "), event.meaning)
+        format!(
+            "| `{}` | {level} | {} | {} |\n",
+            event.name,
+            event.fields.join(", "),
+            event.meaning
+        )
     });
-    let table =
-        format!("| event | level | fields | meaning |\n|---|---|---|---|\n{}", rows.collect::<String>());
+    let table = format!(
+        "| event | level | fields | meaning |\n|---|---|---|---|\n{}",
+        rows.collect::<String>()
+    );
     assert_generated("dashboards/README.md", DASHBOARDS, "events", &table);
 }
 
@@ -326,15 +436,25 @@ fn the_list_of_events_is_complete() {
 fn the_list_of_problems_is_complete() {
     let rows = ProblemKind::ALL.map(|kind| {
         let severity = if kind.degrades() { "degraded" } else { "note" };
-        format!("| `{}` | {severity} | {} |\n", kind.as_str(), kind.meaning())
+        format!(
+            "| `{}` | {severity} | {} |\n",
+            kind.as_str(),
+            kind.meaning()
+        )
     });
-    let table = format!("| kind | shown as | meaning |\n|---|---|---|\n{}", rows.concat());
+    let table = format!(
+        "| kind | shown as | meaning |\n|---|---|---|\n{}",
+        rows.concat()
+    );
     assert_generated("dashboards/README.md", DASHBOARDS, "problems", &table);
 }
 
 #[test]
 fn the_list_of_causes_is_complete() {
-    let causes: BTreeSet<String> = Cause::VARIANTS.iter().map(|cause| cause.as_str().to_owned()).collect();
+    let causes: BTreeSet<String> = Cause::VARIANTS
+        .iter()
+        .map(|cause| cause.as_str().to_owned())
+        .collect();
     assert_eq!(first_column(DASHBOARDS, "| cause |"), causes);
 }
 
@@ -344,24 +464,48 @@ fn every_link_leads_to_a_file_and_a_heading() {
     assert_no_mistakes(|page| {
         let is_valid = |link: &str| {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.path.clone() } else { page.path.with_file_name(file) };
+            let target = if file.is_empty() {
+                page.path.clone()
+            } else {
+                page.path.with_file_name(file)
+            };
             // GitHub shows the README.md of a folder.
-            let shown = if target.is_dir() { target.join("README.md") } else { target.clone() };
+            let shown = if target.is_dir() {
+                target.join("README.md")
+            } else {
+                target.clone()
+            };
             let shown = shown.canonicalize().ok();
-            let mut same = pages.iter().filter(|other| other.path.canonicalize().ok() == shown);
-            target.exists() && (anchor.is_empty() || same.any(|other| other.anchors().contains(anchor)))
+            let mut same = pages
+                .iter()
+                .filter(|other| other.path.canonicalize().ok() == shown);
+            target.exists()
+                && (anchor.is_empty() || same.any(|other| other.anchors().contains(anchor)))
         };
-        let links = page.links().into_iter().filter(|link| !link.contains("://"));
-        links.filter(|link| !is_valid(link)).map(|link| format!("{link} leads nowhere")).collect()
+        let links = page
+            .links()
+            .into_iter()
+            .filter(|link| !link.contains("://"));
+        links
+            .filter(|link| !is_valid(link))
+            .map(|link| format!("{link} leads nowhere"))
+            .collect()
     });
 }
 
 #[test]
 fn the_index_links_every_page_of_the_operating_guide() {
-    let links = Page::new(Path::new("config/README.md"), include_str!("../config/README.md")).links();
+    let links = Page::new(
+        Path::new("config/README.md"),
+        include_str!("../config/README.md"),
+    )
+    .links();
     assert_no_mistakes(|page| {
-        let Ok(name) = page.path.strip_prefix("config") else { return Vec::new() };
-        let is_missing = name.starts_with("guide") && !links.iter().any(|link| Path::new(link) == name);
+        let Ok(name) = page.path.strip_prefix("config") else {
+            return Vec::new();
+        };
+        let is_missing =
+            name.starts_with("guide") && !links.iter().any(|link| Path::new(link) == name);
         Vec::from_iter(is_missing.then(|| "config/README.md has no link to it".to_owned()))
     });
 }

@@ -1,4 +1,5 @@
-//! A short run of all fuzzing targets: their examples, the inputs in `tests/fuzz/corpus`, and random changes of both.
+//! A short run of all fuzzing targets: their examples, the inputs in `tests/fuzz/corpus`, and
+//! random changes of both.
 
 use std::fs;
 use std::path::Path;
@@ -32,8 +33,12 @@ impl Random {
                 0 => drop(data.splice(at..end, piece)),
                 1 => drop(data.drain(at..end)),
                 2 => drop(data.splice(at..at, piece)),
-                3 => data[at..end].iter_mut().for_each(|byte| *byte = self.below(256) as u8),
-                _ => data[at..end].iter_mut().for_each(|byte| *byte ^= 1 << self.below(8)),
+                3 => data[at..end]
+                    .iter_mut()
+                    .for_each(|byte| *byte = self.below(256) as u8),
+                _ => data[at..end]
+                    .iter_mut()
+                    .for_each(|byte| *byte ^= 1 << self.below(8)),
             }
         }
         data.truncate(LONGEST);
@@ -42,9 +47,13 @@ impl Random {
 
 /// The examples of a target, and the files of its corpus.
 fn inputs(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/fuzz/corpus")
+        .join(target);
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut inputs: Vec<Vec<u8>> = files.filter_map(|file| fs::read(file.path()).ok()).collect();
+    let mut inputs: Vec<Vec<u8>> = files
+        .filter_map(|file| fs::read(file.path()).ok())
+        .collect();
     inputs.sort();
     inputs.extend(examples(target));
     inputs

@@ -21,7 +21,10 @@ pub(super) struct AdoptArguments {
 
 pub(super) fn run(arguments: AdoptArguments) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(&arguments.node)?;
-    let request = AdoptRequest { vip: arguments.vip, undo: arguments.undo };
+    let request = AdoptRequest {
+        vip: arguments.vip,
+        undo: arguments.undo,
+    };
     let sentence = admin::adopt(&target, token.as_deref(), &request)?;
     print(&format!("{sentence}\n"))
 }

@@ -13,7 +13,12 @@ const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 
 /// A high-availability load balancer with virtual IPs, in place of keepalived and HAProxy
 #[derive(Debug, Parser)]
-#[command(name = "chinthe", version, disable_help_subcommand = true, max_term_width = 80)]
+#[command(
+    name = "chinthe",
+    version,
+    disable_help_subcommand = true,
+    max_term_width = 80
+)]
 #[command(after_help = "\
 Examples:
   chinthe lab --script demo     # a failover on this machine, without root
@@ -284,7 +289,9 @@ pub(super) struct InitArguments {
 }
 
 fn parse_node(text: &str) -> Result<(String, IpAddr), &'static str> {
-    let parts = text.split_once('=').filter(|(name, _)| chinthe_config::is_name(name));
+    let parts = text
+        .split_once('=')
+        .filter(|(name, _)| chinthe_config::is_name(name));
     let node = parts.and_then(|(name, address)| Some((name.to_owned(), address.parse().ok()?)));
     node.ok_or("write a name and an IP address, such as ha1=192.0.2.21")
 }
@@ -339,7 +346,8 @@ pub(super) struct LabArguments {
     /// Make the VIP reachable at `http://127.0.0.1:PORT`; the default is 8080
     #[arg(long, value_name = "PORT")]
     pub(super) port: Option<u16>,
-    /// Run a script: `demo` (with at least 3 nodes), `survive`, `scale`, or a file with one step on each line
+    /// Run a script: `demo` (with at least 3 nodes), `survive`, `scale`, or a file with one step on
+    /// each line
     #[arg(long, value_name = "NAME-or-FILE")]
     pub(super) script: Option<String>,
 }
@@ -502,7 +510,8 @@ fn parse_weight(text: &str) -> Result<Weight, &'static str> {
 /// The options of all commands that set an override.
 #[derive(Debug, Args)]
 pub(super) struct OverrideArguments {
-    /// End the change after this time, such as `30m` or `2h`; without it a move lasts 10 minutes, and other changes stay
+    /// End the change after this time, such as `30m` or `2h`; without it a move lasts 10 minutes,
+    /// and other changes stay
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
     #[command(flatten)]
@@ -521,7 +530,9 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Command, ErrorKind> {
-        Arguments::try_parse_from(line.split(' ')).map(|all| all.command).map_err(|error| error.kind())
+        Arguments::try_parse_from(line.split(' '))
+            .map(|all| all.command)
+            .map_err(|error| error.kind())
     }
 
     #[test]
@@ -531,7 +542,9 @@ mod tests {
 
     #[test]
     fn run_has_defaults() {
-        let Ok(Command::Run(run)) = parse("chinthe run") else { panic!("a valid command") };
+        let Ok(Command::Run(run)) = parse("chinthe run") else {
+            panic!("a valid command")
+        };
         assert_eq!(run.host.config, PathBuf::from("/etc/chinthe/chinthe.toml"));
         assert_eq!((run.host.node, run.log), (None, Format::Auto));
     }
@@ -539,7 +552,9 @@ mod tests {
     #[test]
     fn import_accepts_several_files_after_one_option() {
         let line = "chinthe import --keepalived a b --haproxy c --output d";
-        let Ok(Command::Import(import)) = parse(line) else { panic!("a valid command") };
+        let Ok(Command::Import(import)) = parse(line) else {
+            panic!("a valid command")
+        };
         assert_eq!(import.keepalived, [PathBuf::from("a"), PathBuf::from("b")]);
         assert_eq!(import.haproxy, [PathBuf::from("c")]);
         assert_eq!(import.output, Some(PathBuf::from("d")));
@@ -547,7 +562,10 @@ mod tests {
 
     #[test]
     fn import_needs_at_least_one_file() {
-        assert_eq!(parse("chinthe import").err(), Some(ErrorKind::MissingRequiredArgument));
+        assert_eq!(
+            parse("chinthe import").err(),
+            Some(ErrorKind::MissingRequiredArgument)
+        );
         assert!(parse("chinthe import --haproxy c").is_ok());
     }
 
@@ -559,20 +577,30 @@ mod tests {
         assert_eq!(drain.backend.as_deref(), Some("myweb/web1"));
         assert_eq!(drain.common.duration.as_deref(), Some("30m"));
         assert!(parse("chinthe maint --node ha1 --admin http://ha2:7781 --token-file t").is_ok());
-        assert_eq!(parse("chinthe ready").err(), Some(ErrorKind::MissingRequiredArgument));
-        assert_eq!(parse("chinthe ready myweb/web1 --node ha1").err(), Some(ErrorKind::ArgumentConflict));
+        assert_eq!(
+            parse("chinthe ready").err(),
+            Some(ErrorKind::MissingRequiredArgument)
+        );
+        assert_eq!(
+            parse("chinthe ready myweb/web1 --node ha1").err(),
+            Some(ErrorKind::ArgumentConflict)
+        );
     }
 
     #[test]
     fn a_weight_is_0_to_256_or_the_default() {
         for (text, expected) in [("0", Some(0)), ("256", Some(256)), ("default", None)] {
-            let Ok(Command::Weight(weight)) = parse(&format!("chinthe weight */web1 {text}")) else {
+            let Ok(Command::Weight(weight)) = parse(&format!("chinthe weight */web1 {text}"))
+            else {
                 panic!("a valid command")
             };
             assert_eq!(weight.weight, Weight(expected));
         }
         for text in ["257", "-1", "x", "1.5"] {
-            assert!(parse(&format!("chinthe weight a/b {text}")).is_err(), "{text}");
+            assert!(
+                parse(&format!("chinthe weight a/b {text}")).is_err(),
+                "{text}"
+            );
         }
     }
 
@@ -581,16 +609,30 @@ mod tests {
         let Ok(Command::Move(there)) = parse("chinthe move vi_1 ha2 --for 1h") else {
             panic!("a valid command")
         };
-        assert_eq!((there.vip.as_str(), there.node.as_deref()), ("vi_1", Some("ha2")));
+        assert_eq!(
+            (there.vip.as_str(), there.node.as_deref()),
+            ("vi_1", Some("ha2"))
+        );
         assert!(parse("chinthe move vi_1 --home").is_ok());
-        assert_eq!(parse("chinthe move vi_1").err(), Some(ErrorKind::MissingRequiredArgument));
-        assert_eq!(parse("chinthe move vi_1 ha2 --home").err(), Some(ErrorKind::ArgumentConflict));
+        assert_eq!(
+            parse("chinthe move vi_1").err(),
+            Some(ErrorKind::MissingRequiredArgument)
+        );
+        assert_eq!(
+            parse("chinthe move vi_1 ha2 --home").err(),
+            Some(ErrorKind::ArgumentConflict)
+        );
     }
 
     #[test]
     fn an_unknown_log_format_is_an_error() {
-        assert_eq!(parse("chinthe run --log xml").err(), Some(ErrorKind::InvalidValue));
-        let Ok(Command::Run(run)) = parse("chinthe run --log json") else { panic!("a valid command") };
+        assert_eq!(
+            parse("chinthe run --log xml").err(),
+            Some(ErrorKind::InvalidValue)
+        );
+        let Ok(Command::Run(run)) = parse("chinthe run --log json") else {
+            panic!("a valid command")
+        };
         assert_eq!(run.log, Format::Json);
     }
 }

@@ -11,10 +11,17 @@ pub(super) fn run(arguments: &ConnectionsArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let (json, list) =
         fetch_connections(&target, arguments.service.as_deref()).map_err(|error| match error {
-            ClientError::Refused { status, detail, .. } if status.as_u16() == 404 => ErrorReport::from(
-                Failure::new(detail, "`chinthe status` lists the services and the node's version"),
-            ),
+            ClientError::Refused { status, detail, .. } if status.as_u16() == 404 => {
+                ErrorReport::from(Failure::new(
+                    detail,
+                    "`chinthe status` lists the services and the node's version",
+                ))
+            }
             other => other.into(),
         })?;
-    print(&if arguments.json { json } else { list.render(Screen::of(&std::io::stdout()).width) })
+    print(&if arguments.json {
+        json
+    } else {
+        list.render(Screen::of(&std::io::stdout()).width)
+    })
 }

@@ -9,18 +9,37 @@ use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
     let (config, lints) = config::load(&arguments.config)?;
-    print_error(&config::warnings(&arguments.config.display().to_string(), &lints));
+    print_error(&config::warnings(
+        &arguments.config.display().to_string(),
+        &lints,
+    ));
     let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;
-    let report: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
+    let report: String = findings
+        .iter()
+        .map(|finding| format!("{finding}\n"))
+        .collect();
     print_report(&format!("{report}\n{}\n", summary(&findings)))?;
     let has_error = findings.iter().any(|finding| finding.level == Level::Error);
-    Ok(if has_error { ExitCode::from(FAILED) } else { ExitCode::SUCCESS })
+    Ok(if has_error {
+        ExitCode::from(FAILED)
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 fn summary(findings: &[Finding]) -> String {
-    let count = |level| findings.iter().filter(|finding| finding.level == level).count();
-    let plural = |count: usize, word: &str| format!("{count} {word}{}", if count == 1 { "" } else { "s" });
-    let (errors, warnings) = (plural(count(Level::Error), "error"), plural(count(Level::Warning), "warning"));
+    let count = |level| {
+        findings
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count()
+    };
+    let plural =
+        |count: usize, word: &str| format!("{count} {word}{}", if count == 1 { "" } else { "s" });
+    let (errors, warnings) = (
+        plural(count(Level::Error), "error"),
+        plural(count(Level::Warning), "warning"),
+    );
     match count(Level::Skipped) {
         0 => format!("{errors}, {warnings}"),
         skipped => format!("{errors}, {warnings}, {} skipped", plural(skipped, "check")),

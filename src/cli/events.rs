@@ -22,11 +22,15 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
         return follow(&target, arguments);
     }
     let events = fetch_events(&target)?.events;
-    let text: String = events.into_iter().filter_map(|event| line(&event, arguments)).collect();
+    let text: String = events
+        .into_iter()
+        .filter_map(|event| line(&event, arguments))
+        .collect();
     print(&text)
 }
 
-/// Prints events until the reader closes the pipe. Connects again after an error, unless no event has arrived before.
+/// Prints events until the reader closes the pipe. Connects again after an error, unless no event
+/// has arrived before.
 fn follow(target: &Target, arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let (mut last_id, mut reported) = (0, false);
     loop {
@@ -53,17 +57,25 @@ fn follow(target: &Target, arguments: &EventsArguments) -> Result<(), ErrorRepor
 
 /// The value of `--since`: a time in the format of the events, or a duration before now.
 pub(super) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
-    let ago = || Timestamp::now().checked_sub(config::parse_duration(text, Duration::ZERO, NEVER).ok()?).ok();
-    text.parse()
-        .ok()
-        .or_else(ago)
-        .ok_or("use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`")
+    let ago = || {
+        Timestamp::now()
+            .checked_sub(config::parse_duration(text, Duration::ZERO, NEVER).ok()?)
+            .ok()
+    };
+    text.parse().ok().or_else(ago).ok_or(
+        "use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`",
+    )
 }
 
-/// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its format.
+/// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its
+/// format.
 fn line(event: &Event, arguments: &EventsArguments) -> Option<String> {
     let record = Record::read(event.fields.clone());
-    if record.as_ref().zip(arguments.since).is_some_and(|(record, since)| record.at < since) {
+    if record
+        .as_ref()
+        .zip(arguments.since)
+        .is_some_and(|(record, since)| record.at < since)
+    {
         return None;
     }
     if arguments.json {

@@ -14,7 +14,11 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     let name = &arguments.vip;
     let (_, status) = fetch_status(&target)?;
     let Some(vip) = status.vips.iter().find(|vip| vip.name == *name) else {
-        let names: Vec<String> = status.vips.iter().map(|vip| format!("`{}`", vip.name)).collect();
+        let names: Vec<String> = status
+            .vips
+            .iter()
+            .map(|vip| format!("`{}`", vip.name))
+            .collect();
         let hint = match names.len() {
             0 => "the configuration has no VIP".to_owned(),
             _ => format!("the VIPs are {}", names.join(", ")),
@@ -23,7 +27,10 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     };
     let Some(changes) = &arguments.changes else {
         let summary = summary(vip, "holds", "now");
-        return print_report(&format!("{summary}\n\n{}", explanation::render(vip, &status.members, width)));
+        return print_report(&format!(
+            "{summary}\n\n{}",
+            explanation::render(vip, &status.members, width)
+        ));
     };
     let vip = fetch_forecast(&target, name, changes).map_err(|error| match error {
         ClientError::Refused { status, detail, .. } if status.as_u16() == 400 => {
@@ -33,10 +40,16 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
         other => other.into(),
     })?;
     let summary = summary(&vip, "would hold", &format!("if {changes}"));
-    print_report(&format!("{summary}\n\n{}", explanation::render(&vip, &[], width)))
+    print_report(&format!(
+        "{summary}\n\n{}",
+        explanation::render(&vip, &[], width)
+    ))
 }
 
 fn summary(vip: &Vip, verb: &str, when: &str) -> String {
-    let holder = vip.holder.as_ref().map_or("no node".to_owned(), |holder| format!("`{holder}`"));
+    let holder = vip
+        .holder
+        .as_ref()
+        .map_or("no node".to_owned(), |holder| format!("`{holder}`"));
     format!("{holder} {verb} `{}` {when}", vip.name)
 }

@@ -1,4 +1,5 @@
-//! `chinthe import`: converts keepalived's and haproxy's files, and reports what was repaired or left out.
+//! `chinthe import`: converts keepalived's and haproxy's files, and reports what was repaired or
+//! left out.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -26,18 +27,28 @@ pub(super) fn run(arguments: &ImportArguments) -> ExitCode {
 /// Converts the files, and writes the result to `--output` or to standard output.
 fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let keepalived = read_all(&arguments.keepalived)?;
-    let haproxy: Vec<PathBuf> = arguments.haproxy.iter().flat_map(|path| haproxy_files(path)).collect();
+    let haproxy: Vec<PathBuf> = arguments
+        .haproxy
+        .iter()
+        .flat_map(|path| haproxy_files(path))
+        .collect();
     let haproxy = read_all(&haproxy)?;
-    let imported =
-        import::import(&keepalived, &haproxy, import::Host::this(&ThisHost.hostname())).map_err(|error| {
-            print_report(&error.report, arguments.verbose);
-            error.failure
-        })?;
+    let imported = import::import(
+        &keepalived,
+        &haproxy,
+        import::Host::this(&ThisHost.hostname()),
+    )
+    .map_err(|error| {
+        print_report(&error.report, arguments.verbose);
+        error.failure
+    })?;
     if let Some(path) = &arguments.output {
         write(path, &imported.toml).map_err(|error| {
             let message = format!("cannot write `{}`: {}", path.display(), reason(&error));
             let hint = match error.kind() {
-                io::ErrorKind::AlreadyExists => "choose another name, or move the existing file away first",
+                io::ErrorKind::AlreadyExists => {
+                    "choose another name, or move the existing file away first"
+                }
                 _ => "choose an `--output` file in a writable directory",
             };
             Failure::new(message, hint)
@@ -50,10 +61,13 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
 
 /// The most important lines come last, because a terminal still shows them then.
 fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
-    let mut lines: Vec<_> =
-        lines.iter().filter(|line| is_verbose || line.severity != Severity::Note).collect();
+    let mut lines: Vec<_> = lines
+        .iter()
+        .filter(|line| is_verbose || line.severity != Severity::Note)
+        .collect();
     lines.sort_by_key(|line| line.severity);
-    let (remarks, tasks) = lines.split_at(lines.partition_point(|line| line.severity < Severity::ToDo));
+    let (remarks, tasks) =
+        lines.split_at(lines.partition_point(|line| line.severity < Severity::ToDo));
     for line in remarks {
         print_error(&format!("{line}\n"));
     }
@@ -65,16 +79,24 @@ fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
     }
 }
 
-/// The files that `haproxy -f` reads: of a directory, the visible `*.cfg` in the order of their names.
-/// Without any, the result is that pattern, which can't be read.
+/// The files that `haproxy -f` reads: of a directory, the visible `*.cfg` in the order of their
+/// names. Without any, the result is that pattern, which can't be read.
 fn haproxy_files(path: &Path) -> Vec<PathBuf> {
     // Reading it as a file reports the error.
-    let Ok(entries) = fs::read_dir(path) else { return vec![path.to_owned()] };
-    let visible = entries.flatten().filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let Ok(entries) = fs::read_dir(path) else {
+        return vec![path.to_owned()];
+    };
+    let visible = entries
+        .flatten()
+        .filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     let mut files: Vec<PathBuf> = visible.map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|ending| ending == "cfg") && !file.is_dir());
     files.sort();
-    if files.is_empty() { vec![path.join("*.cfg")] } else { files }
+    if files.is_empty() {
+        vec![path.join("*.cfg")]
+    } else {
+        files
+    }
 }
 
 /// The name and the text of each file.
@@ -104,10 +126,15 @@ fn read(file: &Path) -> Result<(String, String), Failure> {
 fn write(path: &Path, text: &str) -> io::Result<()> {
     // A device such as `/dev/stdout` exists, but has no content to lose.
     if fs::metadata(path).is_ok_and(|file| !file.is_file() && !file.is_dir()) {
-        return File::options().write(true).open(path)?.write_all(text.as_bytes());
+        return File::options()
+            .write(true)
+            .open(path)?
+            .write_all(text.as_bytes());
     }
     let mut file = File::create_new(path)?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    let written = file
+        .write_all(text.as_bytes())
+        .and_then(|()| file.sync_all());
     if written.is_err() {
         let _ = fs::remove_file(path);
     }
@@ -133,7 +160,8 @@ mod tests {
 
     impl Folder {
         fn new(name: &str) -> Self {
-            let path = std::env::temp_dir().join(format!("chinthe-import-{name}-{}", std::process::id()));
+            let path =
+                std::env::temp_dir().join(format!("chinthe-import-{name}-{}", std::process::id()));
             fs::create_dir_all(&path).expect("a temporary folder can be created");
             Self(path)
         }
@@ -169,7 +197,10 @@ mod tests {
         for name in ["b.cfg", "10.cfg", "a.cfg", ".hidden.cfg", "a.cfg.bak"] {
             fs::write(folder.0.join(name), "").expect("it can be written");
         }
-        assert_eq!(haproxy_files(&folder.0), ["10.cfg", "a.cfg", "b.cfg"].map(|name| folder.0.join(name)));
+        assert_eq!(
+            haproxy_files(&folder.0),
+            ["10.cfg", "a.cfg", "b.cfg"].map(|name| folder.0.join(name))
+        );
     }
 
     #[test]

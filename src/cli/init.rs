@@ -1,6 +1,7 @@
 //! `chinthe init`: writes the first configuration and the secret of a node.
 //!
-//! All nodes run the same command. The first `--node` creates the secret, and the others read it from standard input.
+//! All nodes run the same command. The first `--node` creates the secret, and the others read it
+//! from standard input.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, Read, Write};
@@ -31,23 +32,45 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
     if secret_file.symlink_metadata().is_ok() {
         print_report(&format!("kept the secret in `{}`\n", secret_file.display()))?;
     } else {
-        let secret =
-            if node == *first { super::secret::create()?.into() } else { read_secret(first, &secret_file)? };
+        let secret = if node == *first {
+            super::secret::create()?.into()
+        } else {
+            read_secret(first, &secret_file)?
+        };
         let user = User::find(None).map_err(|error| {
-            Failure::new(format!("no user for the daemon: {error}"), "create the user `chinthe`")
+            Failure::new(
+                format!("no user for the daemon: {error}"),
+                "create the user `chinthe`",
+            )
         })?;
-        write_new(&secret_file, &[&secret[..], b"\n"].concat(), 0o600, user.ids())?;
-        print_report(&format!("wrote the secret to `{}`\n", secret_file.display()))?;
+        write_new(
+            &secret_file,
+            &[&secret[..], b"\n"].concat(),
+            0o600,
+            user.ids(),
+        )?;
+        print_report(&format!(
+            "wrote the secret to `{}`\n",
+            secret_file.display()
+        ))?;
     }
     write_new(file, text.as_bytes(), 0o644, None)?;
-    print_report(&format!("wrote the configuration to `{}`\n\n", file.display()))?;
-    super::doctor::run(&HostArguments { config: file.clone(), node: None })?;
+    print_report(&format!(
+        "wrote the configuration to `{}`\n\n",
+        file.display()
+    ))?;
+    super::doctor::run(&HostArguments {
+        config: file.clone(),
+        node: None,
+    })?;
     print_report(
         "\nRun the firewall commands above, if there are any. Then start this node:\n  sudo systemctl enable --now chinthe\n",
     )?;
     if node == *first && arguments.node.len() > 1 {
-        let (words, secret_file) =
-            (std::env::args().skip(1).collect::<Vec<_>>().join(" "), secret_file.display());
+        let (words, secret_file) = (
+            std::env::args().skip(1).collect::<Vec<_>>().join(" "),
+            secret_file.display(),
+        );
         print_report(&format!(
             "\nUntil the other nodes run, errors about them are normal. On each of them, run:\n  sudo chinthe {words}\n\
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"
@@ -60,7 +83,10 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
 pub(super) fn example() -> String {
     let arguments = InitArguments {
         vip: "192.0.2.69".into(),
-        node: vec![("ha1".into(), [192, 0, 2, 21].into()), ("ha2".into(), [192, 0, 2, 22].into())],
+        node: vec![
+            ("ha1".into(), [192, 0, 2, 21].into()),
+            ("ha2".into(), [192, 0, 2, 22].into()),
+        ],
         listen: Some("80".into()),
         backend: vec!["192.0.2.11".into(), "192.0.2.12".into()],
         name: "myweb".into(),
@@ -71,19 +97,37 @@ pub(super) fn example() -> String {
 
 /// The text of the configuration file.
 fn configuration(arguments: &InitArguments) -> Result<String, Failure> {
-    let InitArguments { name, vip, node, .. } = arguments;
+    let InitArguments {
+        name, vip, node, ..
+    } = arguments;
     // TOML reads a dot in a bare key as the start of a table.
-    let key = |name: &String| if name.contains('.') { format!("{name:?}") } else { name.clone() };
+    let key = |name: &String| {
+        if name.contains('.') {
+            format!("{name:?}")
+        } else {
+            name.clone()
+        }
+    };
     let mut lines = vec![
         "# The same file on every node. After a change, copy it to all nodes and run `chinthe reload --cluster`.".into(),
         "# `man chinthe.toml` lists all options.".into(),
         format!("\n[cluster]\nname = {name:?}"),
         "\n# Each node recognizes itself by its address.\n[cluster.nodes]".into(),
     ];
-    lines.extend(node.iter().map(|(name, address)| format!("{} = \"{address}\"", key(name))));
+    lines.extend(
+        node.iter()
+            .map(|(name, address)| format!("{} = \"{address}\"", key(name))),
+    );
     lines.push(format!("\n[[vip]]\nname = \"vi_1\"\naddress = {vip:?}"));
-    lines.extend(arguments.interface.iter().map(|interface| format!("interface = {interface:?}")));
-    lines.push("# The node with the highest priority holds the virtual IP. The default is 100.".into());
+    lines.extend(
+        arguments
+            .interface
+            .iter()
+            .map(|interface| format!("interface = {interface:?}")),
+    );
+    lines.push(
+        "# The node with the highest priority holds the virtual IP. The default is 100.".into(),
+    );
     lines.push(format!("priority = {{ {} = 101 }}", key(&node[0].0)));
     if let Some(listen) = &arguments.listen {
         let any = if vip.contains(':') {
@@ -91,19 +135,29 @@ fn configuration(arguments: &InitArguments) -> Result<String, Failure> {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        let address =
-            listen.parse().map(|port| SocketAddr::new(any, port)).ok().or(config::parse_listen(listen));
+        let address = listen
+            .parse()
+            .map(|port| SocketAddr::new(any, port))
+            .ok()
+            .or(config::parse_listen(listen));
         let address = address.ok_or_else(|| {
-            Failure::new(format!("`--listen {listen}` has no valid port"), "write 80, or 192.0.2.1:80")
+            Failure::new(
+                format!("`--listen {listen}` has no valid port"),
+                "write 80, or 192.0.2.1:80",
+            )
         })?;
         lines.push("# A node that reaches a healthy backend gets 2 more.".into());
         lines.push(format!("track = [{{ service = {name:?}, weight = 2 }}]"));
-        lines.push(format!("\n[[service]]\nname = {name:?}\nlisten = [\"{address}\"]"));
+        lines.push(format!(
+            "\n[[service]]\nname = {name:?}\nlisten = [\"{address}\"]"
+        ));
         for (backend, number) in arguments.backend.iter().zip(1..) {
             // The check of the file reports an invalid one.
             let backend = config::parse_endpoint(backend, Some(address.port()))
                 .map_or(backend.clone(), |valid| valid.to_string());
-            lines.push(format!("\n[[service.backend]]\nname = \"web{number}\"\naddress = {backend:?}"));
+            lines.push(format!(
+                "\n[[service.backend]]\nname = \"web{number}\"\naddress = {backend:?}"
+            ));
         }
     }
     Ok(lines.join("\n") + "\n")
@@ -113,16 +167,26 @@ fn configuration(arguments: &InitArguments) -> Result<String, Failure> {
 fn check(text: &str) -> Result<(Config, String), ErrorReport> {
     // The operator has not seen the text, so its line numbers would not help.
     let (mut config, _) = config::parse(text, "").map_err(|problems| {
-        let failures =
-            problems.list.into_iter().map(|problem| Failure { message: problem.message, hint: problem.hint });
+        let failures = problems.list.into_iter().map(|problem| Failure {
+            message: problem.message,
+            hint: problem.hint,
+        });
         failures.collect::<ErrorReport>()
     })?;
     let identity = config::identify(&config, None, &ThisHost).map(|identity| identity.name);
-    let Some(node) =
-        identity.ok().filter(|name| config.cluster.nodes.get(name).is_some_and(|ip| ThisHost.is_local(*ip)))
-    else {
+    let Some(node) = identity.ok().filter(|name| {
+        config
+            .cluster
+            .nodes
+            .get(name)
+            .is_some_and(|ip| ThisHost.is_local(*ip))
+    }) else {
         let message = "exactly one `--node` has to have an address of this host";
-        return Err(Failure::new(message, "`ip -brief address` lists the addresses of this host").into());
+        return Err(Failure::new(
+            message,
+            "`ip -brief address` lists the addresses of this host",
+        )
+        .into());
     };
     let defaults = interfaces::find_defaults(&config);
     interfaces::set_defaults(&mut config, &defaults);
@@ -143,31 +207,53 @@ fn read_secret(first_node: &str, file: &Path) -> Result<Vec<u8>, Failure> {
     }
     let mut line = Vec::new();
     // After an error the line is too short.
-    let _ = io::stdin().lock().take(LONGEST_LINE).read_until(b'\n', &mut line);
+    let _ = io::stdin()
+        .lock()
+        .take(LONGEST_LINE)
+        .read_until(b'\n', &mut line);
     if let Some(visible) = terminal {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &visible);
     }
     let secret = config::Secret::new(line.trim_ascii()).ok_or_else(|| {
         let hint = format!("run `chinthe init` on {first_node} first; then {source}");
-        Failure::new("standard input has no secret of at least 32 characters", hint)
+        Failure::new(
+            "standard input has no secret of at least 32 characters",
+            hint,
+        )
     })?;
     Ok(secret.as_bytes().to_vec())
 }
 
 /// Creates a file and its directory, or leaves no file.
-fn write_new(path: &Path, content: &[u8], mode: u32, owner: Option<files::Owner>) -> Result<(), Failure> {
+fn write_new(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    owner: Option<files::Owner>,
+) -> Result<(), Failure> {
     let write = || {
         let (directory, name) = files::Handle::create_folder_of(path, None)?;
         let path = directory.path().join(name);
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-        fchown(&file, owner.map(|(user, _)| user), owner.map(|(_, group)| group))
-            // The daemon's user has to read the configuration, regardless of the umask.
-            .and_then(|()| file.set_permissions(fs::Permissions::from_mode(mode)))
-            .and_then(|()| file.write_all(content))
-            .and_then(|()| file.sync_all())
-            .inspect_err(|_| drop(fs::remove_file(&path)))
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        fchown(
+            &file,
+            owner.map(|(user, _)| user),
+            owner.map(|(_, group)| group),
+        )
+        // The daemon's user has to read the configuration, regardless of the umask.
+        .and_then(|()| file.set_permissions(fs::Permissions::from_mode(mode)))
+        .and_then(|()| file.write_all(content))
+        .and_then(|()| file.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(&path)))
     };
     write().map_err(|error| {
-        Failure::new(format!("can't write `{}`: {error}", path.display()), "run the command with `sudo`")
+        Failure::new(
+            format!("can't write `{}`: {error}", path.display()),
+            "run the command with `sudo`",
+        )
     })
 }

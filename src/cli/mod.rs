@@ -1,4 +1,5 @@
-//! The command line. Results go to standard output; errors, warnings and reports go to standard error.
+//! The command line. Results go to standard output; errors, warnings and reports go to standard
+//! error.
 
 mod admin_target;
 mod adopt;
@@ -24,7 +25,9 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 
-use self::arguments::{Arguments, Command, HostArguments, LabArguments, RunArguments, SecretCommand};
+use self::arguments::{
+    Arguments, Command, HostArguments, LabArguments, RunArguments, SecretCommand,
+};
 use self::output::{FAILED, fail};
 use chinthe_config::ErrorReport;
 use chinthe_core::AdminState;
@@ -37,7 +40,8 @@ use chinthe_privileged::launcher;
 /// The name of daemon, guard and lab in `ps`, even if the binary has another name.
 const PROCESS_NAME: &std::ffi::CStr = c"chinthe";
 
-/// Runs the command of this process. Call it before any thread is started, because the lab enters its namespaces here.
+/// Runs the command of this process. Call it before any thread is started, because the lab enters
+/// its namespaces here.
 pub fn main() -> ExitCode {
     // Without the name, everything still works.
     let _ = rustix::thread::set_name(PROCESS_NAME);
@@ -51,8 +55,8 @@ pub fn definition() -> clap::Command {
     Arguments::command()
 }
 
-/// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static program. Since glibc 2.34, files
-/// and DNS need no module.
+/// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static
+/// program. Since glibc 2.34, files and DNS need no module.
 #[cfg(target_env = "gnu")]
 #[allow(unsafe_code)]
 fn use_built_in_lookups_if_static() {
@@ -67,9 +71,12 @@ fn use_built_in_lookups_if_static() {
     if unsafe { libc::getauxval(libc::AT_BASE) } != 0 {
         return;
     }
-    for (database, services) in
-        [(c"passwd", c"files"), (c"group", c"files"), (c"initgroups", c"files"), (c"hosts", c"files dns")]
-    {
+    for (database, services) in [
+        (c"passwd", c"files"),
+        (c"group", c"files"),
+        (c"initgroups", c"files"),
+        (c"hosts", c"files dns"),
+    ] {
         // SAFETY: both are constant C strings, and no other thread runs yet.
         unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
     }
@@ -97,7 +104,9 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,
         Command::Reload { cluster, node } => reload::run(&node, cluster)?,
         Command::Secret { command: None } => secret::print_new()?,
-        Command::Secret { command: Some(SecretCommand::Rotate(arguments)) } => secret::rotate(&arguments)?,
+        Command::Secret {
+            command: Some(SecretCommand::Rotate(arguments)),
+        } => secret::rotate(&arguments)?,
         Command::PrometheusConfig { config } => prometheus_config::run(&config)?,
         Command::Completions { shell } => reference::print_completions(shell)?,
         Command::Man { directory } => reference::write_manual(&directory)?,
@@ -109,7 +118,10 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
 }
 
 fn run_daemon(arguments: RunArguments) -> ExitCode {
-    let RunArguments { host: HostArguments { config, node }, log } = arguments;
+    let RunArguments {
+        host: HostArguments { config, node },
+        log,
+    } = arguments;
     match node::run(&RunOptions { config, node, log }) {
         Ok(()) => ExitCode::SUCCESS,
         Err(RunError::Config(report)) => fail(FAILED, report),
@@ -118,6 +130,18 @@ fn run_daemon(arguments: RunArguments) -> ExitCode {
 }
 
 fn run_lab(arguments: LabArguments) -> ExitCode {
-    let LabArguments { nodes, backends, config, port, script } = arguments;
-    lab::run(&lab::Options { nodes: nodes.into(), backends: backends.into(), configs: config, port, script })
+    let LabArguments {
+        nodes,
+        backends,
+        config,
+        port,
+        script,
+    } = arguments;
+    lab::run(&lab::Options {
+        nodes: nodes.into(),
+        backends: backends.into(),
+        configs: config,
+        port,
+        script,
+    })
 }

@@ -21,13 +21,14 @@ pub(super) fn print(text: &str) -> Result<(), ErrorReport> {
     Ok(print_if_open(text).map(drop)?)
 }
 
-/// Prints to standard output. Returns false if the reader has closed the pipe, as in `chinthe events | head`.
+/// Prints to standard output. Returns false if the reader has closed the pipe, as in
+/// `chinthe events | head`.
 pub(super) fn print_if_open(text: &str) -> Result<bool, Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::without_hint(format!("cannot write to standard output: {error}")))
-        }
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::without_hint(
+            format!("cannot write to standard output: {error}"),
+        )),
         written => Ok(written.is_ok()),
     }
 }

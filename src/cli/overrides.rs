@@ -25,23 +25,44 @@ pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result
         }
         (backend, None) => parse_backend(backend.as_deref().unwrap_or_default()),
     };
-    let goal =
-        arguments.node.clone().map(if state == AdminState::Ready { Goal::Ready } else { Goal::Drained });
-    set(target, OverrideSetting::State(state), goal, &arguments.common)
+    let goal = arguments.node.clone().map(if state == AdminState::Ready {
+        Goal::Ready
+    } else {
+        Goal::Drained
+    });
+    set(
+        target,
+        OverrideSetting::State(state),
+        goal,
+        &arguments.common,
+    )
 }
 
 pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
     let setting = OverrideSetting::Weight(arguments.weight.0);
-    set(parse_backend(&arguments.backend), setting, None, &arguments.common)
+    set(
+        parse_backend(&arguments.backend),
+        setting,
+        None,
+        &arguments.common,
+    )
 }
 
 pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
     let goal = match arguments.node.clone() {
-        Some(node) => Goal::Moved { vip: arguments.vip.clone(), node },
+        Some(node) => Goal::Moved {
+            vip: arguments.vip.clone(),
+            node,
+        },
         None => Goal::Home(arguments.vip.clone()),
     };
     let setting = OverrideSetting::Holder(arguments.node.clone());
-    set(parse_vip(&arguments.vip), setting, Some(goal), &arguments.common)
+    set(
+        parse_vip(&arguments.vip),
+        setting,
+        Some(goal),
+        &arguments.common,
+    )
 }
 
 /// Sets an override, and waits for its `goal` if it moves VIPs.
@@ -51,18 +72,34 @@ fn set(
     goal: Option<Goal>,
     arguments: &OverrideArguments,
 ) -> Result<(), ErrorReport> {
-    let target = target
-        .map_err(|error| Failure::new(error, "`chinthe status` lists services, backends, nodes and VIPs"))?;
+    let target = target.map_err(|error| {
+        Failure::new(
+            error,
+            "`chinthe status` lists services, backends, nodes and VIPs",
+        )
+    })?;
     let default_duration = matches!(goal, Some(Goal::Moved { .. })).then_some(MOVE_DURATION);
     let duration = arguments.duration.as_deref().or(default_duration);
     let duration = duration
         .map(parse_override_duration)
         .transpose()
-        .map_err(|error| Failure::new(format!("`--for`: {error}"), "use a duration such as `30m` or `2h`"))?;
-    let request = OverrideRequest { target, settings: vec![setting], duration };
+        .map_err(|error| {
+            Failure::new(
+                format!("`--for`: {error}"),
+                "use a duration such as `30m` or `2h`",
+            )
+        })?;
+    let request = OverrideRequest {
+        target,
+        settings: vec![setting],
+        duration,
+    };
 
     let (node, token) = admin_target::target_with_token(&arguments.node)?;
-    let before = goal.is_some().then(|| admin::fetch_status(&node)).transpose()?;
+    let before = goal
+        .is_some()
+        .then(|| admin::fetch_status(&node))
+        .transpose()?;
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;
     if let Some((goal, (_, before))) = goal.zip(before) {
@@ -97,9 +134,15 @@ mod tests {
             by: "ha1".into(),
         };
         let overrides = [
-            entry(OverrideSetting::State(AdminState::Drain), Some(timestamp("2026-11-22T10:30:00.123Z"))),
+            entry(
+                OverrideSetting::State(AdminState::Drain),
+                Some(timestamp("2026-11-22T10:30:00.123Z")),
+            ),
             entry(OverrideSetting::Weight(Some(5)), None),
         ];
-        assert_eq!(summary(&target, &overrides), "myweb/web1: drain until 2026-11-22T10:30:00Z, weight 5\n");
+        assert_eq!(
+            summary(&target, &overrides),
+            "myweb/web1: drain until 2026-11-22T10:30:00Z, weight 5\n"
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! `chinthe prometheus-config`: prints a scrape configuration for all nodes, including those that join later.
+//! `chinthe prometheus-config`: prints a scrape configuration for all nodes, including those that
+//! join later.
 //!
-//! `chinthe prometheus-config >> prometheus.yml` adds it to an existing file. A YAML file can have `scrape_configs` only
-//! once, so the text depends on what the file that is standard output contains already.
+//! `chinthe prometheus-config >> prometheus.yml` adds it to an existing file. A YAML file can have
+//! `scrape_configs` only once, so the text depends on what the file that is standard output
+//! contains already.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -47,11 +49,19 @@ struct Continuation {
 
 impl Continuation {
     fn of(before: &str) -> Result<Self, Failure> {
-        let line_end = if before.is_empty() || before.ends_with('\n') { "" } else { "\n" };
-        let is_key = |line: &str| line.starts_with(|c: char| c.is_ascii_alphabetic()) && line.contains(':');
+        let line_end = if before.is_empty() || before.ends_with('\n') {
+            ""
+        } else {
+            "\n"
+        };
+        let is_key =
+            |line: &str| line.starts_with(|c: char| c.is_ascii_alphabetic()) && line.contains(':');
         let text = format!("\n{before}");
         let Some((_, jobs)) = text.split_once("\nscrape_configs:") else {
-            return Ok(Self { start: format!("{line_end}scrape_configs:\n"), indent: "  ".to_owned() });
+            return Ok(Self {
+                start: format!("{line_end}scrape_configs:\n"),
+                indent: "  ".to_owned(),
+            });
         };
         let refused = |message: &str| {
             Err(Failure::new(
@@ -64,17 +74,29 @@ impl Continuation {
         if !is_list || jobs.lines().any(is_key) {
             return refused("`scrape_configs` is not the last part of the file");
         }
-        let first = jobs.lines().find(|line| line.trim_start().starts_with("- "));
+        let first = jobs
+            .lines()
+            .find(|line| line.trim_start().starts_with("- "));
         let indent = first.map_or("  ", |line| &line[..line.len() - line.trim_start().len()]);
-        Ok(Self { start: line_end.to_owned(), indent: indent.to_owned() })
+        Ok(Self {
+            start: line_end.to_owned(),
+            indent: indent.to_owned(),
+        })
     }
 }
 
 fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
     let node_port = config.admin.node_port.as_ref();
-    let listen = config.admin.listen.filter(|listen| !listen.ip().is_loopback());
-    let Some(port) = node_port.map(|node| node.port).or(listen.map(|listen| listen.port())) else {
-        let message = "Prometheus cannot reach the admin server: `admin.listen` is a loopback address or off";
+    let listen = config
+        .admin
+        .listen
+        .filter(|listen| !listen.ip().is_loopback());
+    let Some(port) = node_port
+        .map(|node| node.port)
+        .or(listen.map(|listen| listen.port()))
+    else {
+        let message =
+            "Prometheus cannot reach the admin server: `admin.listen` is a loopback address or off";
         return Err(Failure::new(
             message,
             "set `node_port = 7781` in `[admin]`: it serves only the metrics, and not on the VIPs",
@@ -91,9 +113,15 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
     let Continuation { start, indent } = Continuation::of(before)?;
     let has_tls = node_port.is_some_and(|node| node.tls_files.is_some());
     let scheme = if has_tls { "https" } else { "http" };
-    let tls = |line: &str| if has_tls { format!("{indent}{line}\n") } else { String::new() };
-    let job_tls =
-        tls("  scheme: https") + &tls("  tls_config: { ca_file: chinthe-ca.pem }  # beside this file");
+    let tls = |line: &str| {
+        if has_tls {
+            format!("{indent}{line}\n")
+        } else {
+            String::new()
+        }
+    };
+    let job_tls = tls("  scheme: https")
+        + &tls("  tls_config: { ca_file: chinthe-ca.pem }  # beside this file");
     let url_tls = tls("      tls_config: { ca_file: chinthe-ca.pem }");
     let mut text = format!(
         "{start}{indent}{} Each URL lists every node, so one that answers is enough.\n\
@@ -101,8 +129,11 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
         heading(&config.cluster.name)
     );
     for host in hosts.iter().take(MAX_URLS) {
-        write!(text, "{indent}    - url: {scheme}://{host}/api/v1/prometheus/targets\n{url_tls}")
-            .expect("writing to a String cannot fail");
+        write!(
+            text,
+            "{indent}    - url: {scheme}://{host}/api/v1/prometheus/targets\n{url_tls}"
+        )
+        .expect("writing to a String cannot fail");
     }
     Ok(text)
 }
@@ -112,10 +143,15 @@ fn heading(cluster: &str) -> String {
     format!("# All nodes of `{cluster}`.")
 }
 
-/// `chinthe` for the first cluster in a file, and `chinthe-NAME` for further ones. The rules know both forms.
+/// `chinthe` for the first cluster in a file, and `chinthe-NAME` for further ones. The rules know
+/// both forms.
 fn job_name(cluster: &str, before: &str) -> Result<String, Failure> {
-    let jobs = before.lines().filter_map(|line| line.split('#').next()?.split_once("job_name:"));
-    let jobs: Vec<&str> = jobs.map(|(_, name)| name.trim().trim_matches(['"', '\''])).collect();
+    let jobs = before
+        .lines()
+        .filter_map(|line| line.split('#').next()?.split_once("job_name:"));
+    let jobs: Vec<&str> = jobs
+        .map(|(_, name)| name.trim().trim_matches(['"', '\'']))
+        .collect();
     let free = ["chinthe".to_owned(), format!("chinthe-{cluster}")]
         .into_iter()
         .find(|name| !jobs.contains(&&**name));
@@ -131,7 +167,13 @@ fn job_name(cluster: &str, before: &str) -> Result<String, Failure> {
 fn hosts(config: &Config, port: u16) -> Vec<String> {
     let url_host = |ip| SocketAddr::new(ip, port).to_string();
     if !config.cluster.nodes.is_empty() {
-        return config.cluster.nodes.values().copied().map(url_host).collect();
+        return config
+            .cluster
+            .nodes
+            .values()
+            .copied()
+            .map(url_host)
+            .collect();
     }
     let seed_host = |seed: &Endpoint| match seed {
         Endpoint::Address(address) => url_host(address.ip()),
@@ -145,7 +187,10 @@ mod tests {
     use super::*;
 
     fn scrape_config_of(text: &str) -> Result<String, Failure> {
-        scrape_config(&config::parse(text, "it").expect("a valid configuration").0, "")
+        scrape_config(
+            &config::parse(text, "it").expect("a valid configuration").0,
+            "",
+        )
     }
 
     #[test]
@@ -153,7 +198,10 @@ mod tests {
         let admin = "[admin]\nlisten = \"0.0.0.0:7799\"\n";
         let seeds = "[cluster]\nname = \"myweb\"\nseeds = [\"ha1\", \"[2001:db8::1]:1\"]\n";
         let text = scrape_config_of(&format!("{seeds}{admin}")).expect("a scrape configuration");
-        let urls: Vec<&str> = text.lines().filter_map(|line| line.trim().strip_prefix("- url: ")).collect();
+        let urls: Vec<&str> = text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- url: "))
+            .collect();
         assert_eq!(
             urls,
             [
@@ -161,21 +209,39 @@ mod tests {
                 "http://[2001:db8::1]:7799/api/v1/prometheus/targets"
             ]
         );
-        let named = scrape_config_of(&format!("{seeds}nodes = {{ ha1 = \"192.0.2.1\" }}\n{admin}"))
-            .expect("a scrape configuration");
-        assert!(named.contains("http://192.0.2.1:7799/") && !named.contains("//ha1"), "{named}");
+        let named = scrape_config_of(&format!(
+            "{seeds}nodes = {{ ha1 = \"192.0.2.1\" }}\n{admin}"
+        ))
+        .expect("a scrape configuration");
+        assert!(
+            named.contains("http://192.0.2.1:7799/") && !named.contains("//ha1"),
+            "{named}"
+        );
     }
 
     #[test]
     fn the_job_continues_the_file_to_which_it_is_added() {
-        let continuation = |before: &str| Continuation::of(before).map(|c| (c.start, c.indent)).ok();
+        let continuation =
+            |before: &str| Continuation::of(before).map(|c| (c.start, c.indent)).ok();
         let is = |start: &str, indent: &str| Some((start.to_owned(), indent.to_owned()));
         for (before, expected) in [
             ("", is("scrape_configs:\n", "  ")),
-            ("global:\n  scrape_interval: 15s", is("\nscrape_configs:\n", "  ")),
-            ("# scrape_configs: see below\n", is("scrape_configs:\n", "  ")),
-            ("global:\nscrape_configs:\n  - job_name: node\n", is("", "  ")),
-            ("scrape_configs: # all\n- job_name: node\n  static_configs:\n    - targets: []", is("\n", "")),
+            (
+                "global:\n  scrape_interval: 15s",
+                is("\nscrape_configs:\n", "  "),
+            ),
+            (
+                "# scrape_configs: see below\n",
+                is("scrape_configs:\n", "  "),
+            ),
+            (
+                "global:\nscrape_configs:\n  - job_name: node\n",
+                is("", "  "),
+            ),
+            (
+                "scrape_configs: # all\n- job_name: node\n  static_configs:\n    - targets: []",
+                is("\n", ""),
+            ),
             ("scrape_configs:\n", is("", "  ")),
             ("scrape_configs: []\n", None),
             ("scrape_configs:\n  - job_name: node\nalerting:\n", None),
@@ -187,23 +253,39 @@ mod tests {
     #[test]
     fn a_second_cluster_gets_its_own_job_and_no_cluster_gets_two() {
         let add = |cluster: &str, before: &str| {
-            let text = format!("[cluster]\nname = '{cluster}'\nseeds = ['ha1']\n[admin]\nnode_port = 7781\n");
+            let text = format!(
+                "[cluster]\nname = '{cluster}'\nseeds = ['ha1']\n[admin]\nnode_port = 7781\n"
+            );
             let (config, _) = config::parse(&text, "it").expect("a valid configuration");
             scrape_config(&config, before).map(|job| format!("{before}{job}"))
         };
         let file = add("db", &add("web", "").expect("one job")).expect("two jobs");
-        let jobs: Vec<&str> = file.lines().filter_map(|line| line.strip_prefix("  - job_name: ")).collect();
-        assert_eq!((jobs, file.matches("scrape_configs:").count()), (vec!["chinthe", "chinthe-db"], 1));
+        let jobs: Vec<&str> = file
+            .lines()
+            .filter_map(|line| line.strip_prefix("  - job_name: "))
+            .collect();
+        assert_eq!(
+            (jobs, file.matches("scrape_configs:").count()),
+            (vec!["chinthe", "chinthe-db"], 1)
+        );
         assert!(add("web", &file).is_err() && add("db", &file).is_err());
     }
 
     #[test]
     fn an_admin_server_that_only_its_own_host_can_reach_is_an_error() {
         let seeds = "[cluster]\nname = \"myweb\"\nseeds = [\"ha1\"]\n";
-        for admin in ["", "[admin]\nlisten = \"\"\n", "[admin]\nlisten = \"[::1]:7781\"\n"] {
-            assert!(scrape_config_of(&format!("{seeds}{admin}")).is_err(), "{admin}");
+        for admin in [
+            "",
+            "[admin]\nlisten = \"\"\n",
+            "[admin]\nlisten = \"[::1]:7781\"\n",
+        ] {
+            assert!(
+                scrape_config_of(&format!("{seeds}{admin}")).is_err(),
+                "{admin}"
+            );
         }
-        let without_nodes = "[cluster]\nname = \"myweb\"\nseeds = []\n[admin]\nlisten = \"0.0.0.0:7781\"\n";
+        let without_nodes =
+            "[cluster]\nname = \"myweb\"\nseeds = []\n[admin]\nlisten = \"0.0.0.0:7781\"\n";
         assert!(scrape_config_of(without_nodes).is_err());
     }
 }

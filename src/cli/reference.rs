@@ -1,4 +1,5 @@
-//! `chinthe completions`, `man` and `schema`: the commands and options, in the formats of shells, `man` and editors.
+//! `chinthe completions`, `man` and `schema`: the commands and options, in the formats of shells,
+//! `man` and editors.
 
 use std::path::Path;
 use std::{fs, io};
@@ -16,7 +17,10 @@ use chinthe_config::{self as config, ErrorReport, Failure};
 pub(super) fn print_completions(shell: Shell) -> Result<(), ErrorReport> {
     // The library would also offer the hidden commands.
     let all = Arguments::command();
-    let public = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
+    let public = all
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+        .cloned();
     let mut command = Command::new("chinthe")
         .version(env!("CARGO_PKG_VERSION"))
         .disable_help_subcommand(true)
@@ -33,7 +37,10 @@ pub(super) fn print_schema() -> Result<(), ErrorReport> {
 pub(super) fn write_manual(folder: &Path) -> Result<(), ErrorReport> {
     write_pages(folder).map_err(|error| {
         Failure::new(
-            format!("cannot write the manual pages to `{}`: {error}", folder.display()),
+            format!(
+                "cannot write the manual pages to `{}`: {error}",
+                folder.display()
+            ),
             "name a directory in which you may create files",
         )
     })?;
@@ -50,9 +57,13 @@ fn write_pages(folder: &Path) -> io::Result<()> {
     fs::write(files.join("chinthe.toml.5"), configuration_page())
 }
 
-/// Writes the pages of a command and of those below it. The end of its help becomes the description and the examples.
+/// Writes the pages of a command and of those below it. The end of its help becomes the description
+/// and the examples.
 fn write_command_pages(command: &Command, folder: &Path) -> io::Result<()> {
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
+    for below in command
+        .get_subcommands()
+        .filter(|below| !below.is_hide_set())
+    {
         write_command_pages(below, folder)?;
     }
     let [about, help] = [command.get_about(), command.get_after_help()]
@@ -60,10 +71,21 @@ fn write_command_pages(command: &Command, folder: &Path) -> io::Result<()> {
     let (details, examples) = help.split_once("Examples:\n").unwrap_or((&help, ""));
     // Each line of the help is a paragraph, or an indented item below one.
     let lines = details.lines().filter(|line| !line.is_empty());
-    let details: String =
-        lines.map(|line| format!("{}{line}", if line.starts_with(' ') { "\n" } else { "\n\n" })).collect();
-    let start = Man::new(command.clone().long_about(format!("{about}.{details}")).after_help(None))
-        .source(concat!("chinthe ", env!("CARGO_PKG_VERSION")));
+    let details: String = lines
+        .map(|line| {
+            format!(
+                "{}{line}",
+                if line.starts_with(' ') { "\n" } else { "\n\n" }
+            )
+        })
+        .collect();
+    let start = Man::new(
+        command
+            .clone()
+            .long_about(format!("{about}.{details}"))
+            .after_help(None),
+    )
+    .source(concat!("chinthe ", env!("CARGO_PKG_VERSION")));
     let mut end = Roff::new();
     add_examples(&mut end, examples);
     end.control("SH", ["SEE ALSO"]).text([
@@ -89,7 +111,8 @@ fn add_examples(page: &mut Roff, examples: &str) {
 fn configuration_page() -> String {
     let mut page = Roff::new();
     page.control("TH", ["chinthe.toml", "5"]);
-    page.control("SH", ["NAME"]).text([roman("chinthe.toml - the configuration file of chinthe")]);
+    page.control("SH", ["NAME"])
+        .text([roman("chinthe.toml - the configuration file of chinthe")]);
     page.control("SH", ["DESCRIPTION"]);
     page.text([roman(
         "All nodes have the same file, /etc/chinthe/chinthe.toml. `chinthe check` finds its mistakes.",
@@ -107,11 +130,14 @@ fn configuration_page() -> String {
         match setting.kind {
             Kind::Table => page.control("SS", [&*format!("[{}]", setting.path)]),
             Kind::Tables => page.control("SS", [&*format!("[[{}]]", setting.path)]),
-            _ => page.control("TP", []).text([bold(setting.path), roman(value)]),
+            _ => page
+                .control("TP", [])
+                .text([bold(setting.path), roman(value)]),
         };
         page.text([roman(setting.meaning)]);
     }
     add_examples(&mut page, &super::init::example());
-    page.control("SH", ["SEE ALSO"]).text([bold("chinthe"), roman("(1)")]);
+    page.control("SH", ["SEE ALSO"])
+        .text([bold("chinthe"), roman("(1)")]);
     page.render()
 }

@@ -1,6 +1,8 @@
-//! `chinthe secret`: prints a new secret. `chinthe secret rotate`: the local node changes to the secret in a file.
+//! `chinthe secret`: prints a new secret. `chinthe secret rotate`: the local node changes to the
+//! secret in a file.
 //!
-//! A node uses the secret in its secret file, and also accepts the one in the second file, whose name ends in `.new`.
+//! A node uses the secret in its secret file, and also accepts the one in the second file, whose
+//! name ends in `.new`.
 //!
 //! | step | secret file | second file | then wait until all nodes |
 //! |---|---|---|---|
@@ -8,8 +10,8 @@
 //! | 2 | new | old | use the new secret |
 //! | 3 | new | none | |
 //!
-//! The files have the whole state, so the daemon or this command can restart at each step. The nodes don't send each other the new
-//! secret, because an attacker with the old one could read it.
+//! The files have the whole state, so the daemon or this command can restart at each step. The
+//! nodes don't send each other the new secret, because an attacker with the old one could read it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -33,7 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn create() -> Result<String, Failure> {
-    config::new_secret().map_err(|error| Failure::without_hint(format!("no random numbers: {error}")))
+    config::new_secret()
+        .map_err(|error| Failure::without_hint(format!("no random numbers: {error}")))
 }
 
 pub(super) fn print_new() -> Result<(), ErrorReport> {
@@ -41,7 +44,11 @@ pub(super) fn print_new() -> Result<(), ErrorReport> {
 }
 
 fn read(path: &Path) -> Result<Secret, Failure> {
-    if path == Path::new("-") { read_secret_from(path, io::stdin()) } else { config::read_secret(path) }
+    if path == Path::new("-") {
+        read_secret_from(path, io::stdin())
+    } else {
+        config::read_secret(path)
+    }
 }
 
 pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
@@ -56,18 +63,31 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     let second = config::next_secret_path(&path);
     let (current, new) = (read(&path)?, read(&arguments.file)?);
     let cannot_write = |error: io::Error| {
-        Failure::new(format!("cannot change `{}`: {error}", second.display()), "run the command as root")
+        Failure::new(
+            format!("cannot change `{}`: {error}", second.display()),
+            "run the command as root",
+        )
     };
-    let local =
-        TargetArguments { config: arguments.config.clone(), socket: None, admin: None, ca_file: None };
-    let (target, token) =
-        admin_target::target_with_token(&ChangeArguments { target: local, token_file: None })?;
+    let local = TargetArguments {
+        config: arguments.config.clone(),
+        socket: None,
+        admin: None,
+        ca_file: None,
+    };
+    let (target, token) = admin_target::target_with_token(&ChangeArguments {
+        target: local,
+        token_file: None,
+    })?;
     let reload = || admin::reload(&target, token.as_deref(), false);
     let id = secret_id(new.as_bytes());
 
     let (_, status) = admin::fetch_status(&target)?;
     let digest = config::hex(&config::digest(&config));
-    if status.members.iter().any(|member| member.own && !digest.starts_with(&member.config)) {
+    if status
+        .members
+        .iter()
+        .any(|member| member.own && !digest.starts_with(&member.config))
+    {
         return Err(Failure::new(
             "the configuration has changes that this node has not applied",
             "first run `chinthe reload --cluster`",
@@ -87,13 +107,20 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     wait_for_all(&target, "use", |ids| ids.first() == Some(&id))?;
     change_folder_of(&second, remove_if_present).map_err(cannot_write)?;
     reload()?;
-    print(&format!("all running nodes use the secret {id:08x}; this node accepts no other\n"))
+    print(&format!(
+        "all running nodes use the secret {id:08x}; this node accepts no other\n"
+    ))
 }
 
 /// Step 1 replaces the second secret. That would cut off a node that still uses it.
 fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(), Failure> {
     let mut members = status.members.iter();
-    match members.find(|member| member.secret_ids.first().is_some_and(|used| !accepted.contains(used))) {
+    match members.find(|member| {
+        member
+            .secret_ids
+            .first()
+            .is_some_and(|used| !accepted.contains(used))
+    }) {
         None => Ok(()),
         Some(member) => Err(Failure::new(
             format!("`{}` uses neither the old nor the new secret", member.name),
@@ -102,13 +129,18 @@ fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(
     }
 }
 
-/// Writes a secret to `path`, for the owner of the file `model`. The daemon never sees a half-written file.
+/// Writes a secret to `path`, for the owner of the file `model`. The daemon never sees a
+/// half-written file.
 fn write_like(model: &Path, path: &Path, secret: &Secret) -> io::Result<()> {
     let model = files::open(model)?.metadata()?;
     change_folder_of(path, |path| {
         let unfinished = path.with_extension("unfinished");
         remove_if_present(&unfinished)?;
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&unfinished)?;
         fchown(&file, Some(model.uid()), Some(model.gid()))?;
         file.write_all(&[secret.as_bytes(), b"\n"].concat())?;
         file.sync_all()?;
@@ -117,11 +149,17 @@ fn write_like(model: &Path, path: &Path, secret: &Secret) -> io::Result<()> {
 }
 
 fn exchange_with_next(path: &Path) -> io::Result<()> {
-    Ok(renameat_with(CWD, path, CWD, config::next_secret_path(path), RenameFlags::EXCHANGE)?)
+    Ok(renameat_with(
+        CWD,
+        path,
+        CWD,
+        config::next_secret_path(path),
+        RenameFlags::EXCHANGE,
+    )?)
 }
 
-/// Calls `change` with a path of `file` that no other user can redirect. The other nodes rely on each step, so the change is
-/// written to the disk.
+/// Calls `change` with a path of `file` that no other user can redirect. The other nodes rely on
+/// each step, so the change is written to the disk.
 fn change_folder_of(file: &Path, change: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let (folder, name) = files::Handle::folder_of(file)?;
     change(&folder.path().join(name))?;
@@ -129,12 +167,22 @@ fn change_folder_of(file: &Path, change: impl FnOnce(&Path) -> io::Result<()>) -
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_file(path).or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
-/// Waits until the ids of each node's secrets pass the test. Stopped and removed nodes don't count; dead and missing ones do.
-fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -> Result<(), ErrorReport> {
+/// Waits until the ids of each node's secrets pass the test. Stopped and removed nodes don't count;
+/// dead and missing ones do.
+fn wait_for_all(
+    target: &Target,
+    verb: &str,
+    is_done: impl Fn(&[u32]) -> bool,
+) -> Result<(), ErrorReport> {
     let (began, mut reported) = (Instant::now(), String::new());
     while began.elapsed() < TIMEOUT {
         std::thread::park_timeout(POLL_INTERVAL);
@@ -142,15 +190,20 @@ fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -
         let members = status.members.iter().filter(|member| {
             member.state != MemberState::Left && !status.removed_members.contains(&member.name)
         });
-        let late =
-            members.filter(|member| !is_done(&member.secret_ids)).map(|member| format!("`{}`", member.name));
-        let late: Vec<String> = late.chain(status.missing_nodes.iter().map(ToString::to_string)).collect();
+        let late = members
+            .filter(|member| !is_done(&member.secret_ids))
+            .map(|member| format!("`{}`", member.name));
+        let late: Vec<String> = late
+            .chain(status.missing_nodes.iter().map(ToString::to_string))
+            .collect();
         if late.is_empty() {
             return Ok(());
         }
         if late.join(", ") != reported {
             reported = late.join(", ");
-            print(&format!("waiting for {reported} to {verb} the new secret\n"))?;
+            print(&format!(
+                "waiting for {reported} to {verb} the new secret\n"
+            ))?;
         }
     }
     Err(Failure::new(

@@ -25,11 +25,20 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> 
         return watch(&target, arguments.json);
     }
     let screen = Screen::of(&io::stdout());
-    print(&if arguments.json { json } else { screen.format(&text::render(&status, None, screen.width)) })?;
-    Ok(if status.is_degraded() { ExitCode::from(DEGRADED) } else { ExitCode::SUCCESS })
+    print(&if arguments.json {
+        json
+    } else {
+        screen.format(&text::render(&status, None, screen.width))
+    })?;
+    Ok(if status.is_degraded() {
+        ExitCode::from(DEGRADED)
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
-/// Prints the status until the reader closes the pipe. While the node doesn't answer, the error takes the place of the status.
+/// Prints the status until the reader closes the pipe. While the node doesn't answer, the error
+/// takes the place of the status.
 fn watch(target: &Target, as_json: bool) -> Result<ExitCode, ErrorReport> {
     let mut earlier: Option<(Status, Instant)> = None;
     loop {
@@ -53,11 +62,15 @@ fn watch(target: &Target, as_json: bool) -> Result<ExitCode, ErrorReport> {
     }
 }
 
-/// The text with the time. A terminal gets only the lines that fit, so that the verdict stays visible.
+/// The text with the time. A terminal gets only the lines that fit, so that the verdict stays
+/// visible.
 fn frame(screen: Screen, text: &str) -> String {
     let clear = if screen.can_redraw { CLEAR } else { "" };
     let text = screen.format(text);
     // The time and the cursor need a line each.
-    let lines: Vec<&str> = text.split('\n').take(screen.height.saturating_sub(2)).collect();
+    let lines: Vec<&str> = text
+        .split('\n')
+        .take(screen.height.saturating_sub(2))
+        .collect();
     format!("{clear}{:.0}\n{}", jiff::Timestamp::now(), lines.join("\n"))
 }

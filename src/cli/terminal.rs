@@ -1,4 +1,5 @@
-//! Colour and line width for terminals. Files and pipes get plain text with whole lines, so that `grep` finds them.
+//! Colour and line width for terminals. Files and pipes get plain text with whole lines, so that
+//! `grep` finds them.
 
 use std::env;
 use std::io::IsTerminal;
@@ -34,17 +35,27 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    const PLAIN: Self = Self { width: usize::MAX, height: usize::MAX, can_redraw: false, has_colour: false };
+    const PLAIN: Self = Self {
+        width: usize::MAX,
+        height: usize::MAX,
+        can_redraw: false,
+        has_colour: false,
+    };
 
     pub(super) fn of(stream: &(impl AsFd + IsTerminal)) -> Self {
         if !stream.is_terminal() {
             return Self::PLAIN;
         }
-        let size = rustix::termios::tcgetwinsize(stream).map_or([0; 2], |size| [size.ws_col, size.ws_row]);
+        let size =
+            rustix::termios::tcgetwinsize(stream).map_or([0; 2], |size| [size.ws_col, size.ws_row]);
         let [width, height] = size.map(usize::from);
         let can_redraw = env::var_os("TERM").is_none_or(|name| name != "dumb");
         Self {
-            width: if width == 0 { USUAL_WIDTH } else { width.max(MIN_WIDTH) },
+            width: if width == 0 {
+                USUAL_WIDTH
+            } else {
+                width.max(MIN_WIDTH)
+            },
             height: if height == 0 { usize::MAX } else { height },
             can_redraw,
             has_colour: can_redraw && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
@@ -53,7 +64,10 @@ impl Screen {
 
     /// Breaks long lines between words, and colours labels such as `error:`.
     pub(super) fn format(self, text: &str) -> String {
-        text.split('\n').map(|line| self.colour(self.wrap(line))).collect::<Vec<_>>().join("\n")
+        text.split('\n')
+            .map(|line| self.colour(self.wrap(line)))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     fn wrap(self, line: &str) -> String {
@@ -77,7 +91,10 @@ impl Screen {
 
     fn colour(self, line: String) -> String {
         let first = line.trim_start().split([':', ' ']).next();
-        match LABELS.iter().find(|(label, _)| self.has_colour && first == Some(label)) {
+        match LABELS
+            .iter()
+            .find(|(label, _)| self.has_colour && first == Some(label))
+        {
             Some((label, colour)) => {
                 let style = colour.on_default().bold();
                 line.replacen(label, &format!("{style}{label}{style:#}"), 1)
@@ -95,8 +112,17 @@ mod tests {
     fn long_lines_break_between_words_on_terminals_only() {
         let text = "  hint: öne two three /a/very/long/path/stays\nA  B\n";
         assert_eq!(Screen::PLAIN.format(text), text);
-        let narrow = Screen { width: 15, ..Screen::PLAIN };
-        assert_eq!(narrow.format(text), "  hint: öne two\n    three\n    /a/very/long/path/stays\nA  B\n");
-        assert_eq!(narrow.format("  sudo ufw allow 80/tcp"), "  sudo ufw allow 80/tcp");
+        let narrow = Screen {
+            width: 15,
+            ..Screen::PLAIN
+        };
+        assert_eq!(
+            narrow.format(text),
+            "  hint: öne two\n    three\n    /a/very/long/path/stays\nA  B\n"
+        );
+        assert_eq!(
+            narrow.format("  sudo ufw allow 80/tcp"),
+            "  sudo ufw allow 80/tcp"
+        );
     }
 }

@@ -10,11 +10,13 @@ use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{self, Target};
 use chinthe_report::status::{Candidate, Status, Vip};
 
-/// The limit of the wait. A move can wait for the successor's next advertisement, and the longest interval is 40 s.
+/// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
+/// interval is 40 s.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit if the node does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// An obstacle can end within this time, because an earlier command is still on its way to the nodes.
+/// An obstacle can end within this time, because an earlier command is still on its way to the
+/// nodes.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two requests grows from the first value to the second one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
@@ -41,7 +43,8 @@ struct Delay {
 }
 
 impl Goal {
-    /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is from before the override.
+    /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is
+    /// from before the override.
     pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), ErrorReport> {
         let began = Instant::now();
         loop {
@@ -49,7 +52,10 @@ impl Goal {
             let status = admin::fetch_status(target).map(|(_, status)| status);
             let delay = match &status {
                 Ok(status) => self.delay(before, status),
-                Err(error) => Some(Delay { is_obstacle: false, text: error.to_string() }),
+                Err(error) => Some(Delay {
+                    is_obstacle: false,
+                    text: error.to_string(),
+                }),
             };
             let waited = began.elapsed();
             let timeout = |delay: &Delay| match &status {
@@ -58,7 +64,11 @@ impl Goal {
                 Err(_) => ANSWER_TIMEOUT,
             };
             if delay.as_ref().is_none_or(|delay| waited >= timeout(delay)) {
-                print(&status.map(|status| new_holders(before, &status)).unwrap_or_default())?;
+                print(
+                    &status
+                        .map(|status| new_holders(before, &status))
+                        .unwrap_or_default(),
+                )?;
                 return delay.map_or(Ok(()), |delay| self.report(&delay));
             }
             std::thread::park_timeout((waited / 10).clamp(PAUSES.0, PAUSES.1));
@@ -71,10 +81,16 @@ impl Goal {
             Self::Ready(_) | Self::Home(_) if *is_obstacle => {
                 return print_report(&format!("note: {text}\n"));
             }
-            Self::Ready(_) | Self::Home(_) => "the override has ended; see `chinthe status`".to_owned(),
-            Self::Drained(node) => format!("the node stays drained; `chinthe ready --node {node}` ends that"),
+            Self::Ready(_) | Self::Home(_) => {
+                "the override has ended; see `chinthe status`".to_owned()
+            }
+            Self::Drained(node) => {
+                format!("the node stays drained; `chinthe ready --node {node}` ends that")
+            }
             Self::Moved { vip, node } => {
-                format!("`{node}` takes the VIP as soon as it can; `chinthe move {vip} --home` prevents that")
+                format!(
+                    "`{node}` takes the VIP as soon as it can; `chinthe move {vip} --home` prevents that"
+                )
             }
         };
         Err(Failure::new(text, hint).into())
@@ -82,14 +98,27 @@ impl Goal {
 
     /// `None` if the goal is reached. An obstacle counts only when all other VIPs have moved.
     fn delay(&self, before: &Status, status: &Status) -> Option<Delay> {
-        let leader = |name: &str| status.vips.iter().find(|vip| vip.name == name)?.leader.as_ref();
+        let leader = |name: &str| {
+            status
+                .vips
+                .iter()
+                .find(|vip| vip.name == name)?
+                .leader
+                .as_ref()
+        };
         let is_in_group = |vip: &Vip, name: &str| {
             vip.name == name || vip.leader.is_some() && vip.leader.as_ref() == leader(name)
         };
-        let is_witness =
-            |node: &str| status.members.iter().any(|member| member.name == node && member.witness);
+        let is_witness = |node: &str| {
+            status
+                .members
+                .iter()
+                .any(|member| member.name == node && member.witness)
+        };
         let delays = status.vips.iter().filter_map(|vip| match self {
-            Self::Drained(node) => delay_of_drain(vip, node, holder(before, &vip.name) == Some(node)),
+            Self::Drained(node) => {
+                delay_of_drain(vip, node, holder(before, &vip.name) == Some(node))
+            }
             Self::Ready(node) if !is_witness(node) => delay_of_return(vip, candidate(vip, node)?),
             Self::Moved { vip: name, node } if is_in_group(vip, name) => delay_of_move(vip, node),
             Self::Home(name) if is_in_group(vip, name) => delay_of_home(vip),
@@ -103,7 +132,10 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     let name = &vip.name;
     // While the node is a candidate, it has not received the override.
     if vip.holder.as_deref() == Some(node) || candidate(vip, node).is_some_and(|own| own.eligible) {
-        return Some(Delay { is_obstacle: false, text: format!("`{node}` has not given up `{name}`") });
+        return Some(Delay {
+            is_obstacle: false,
+            text: format!("`{node}` has not given up `{name}`"),
+        });
     }
     (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
 }
@@ -115,13 +147,20 @@ fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
         text: format!(
             "`{}` has not moved to `{node}`: {}",
             vip.name,
-            target.map_or("it does not run, or its configuration has no such VIP", reason)
+            target.map_or(
+                "it does not run, or its configuration has no such VIP",
+                reason
+            )
         ),
     })
 }
 
 fn delay_of_home(vip: &Vip) -> Option<Delay> {
-    let Some(holder) = vip.holder.as_ref().and_then(|holder| candidate(vip, holder)) else {
+    let Some(holder) = vip
+        .holder
+        .as_ref()
+        .and_then(|holder| candidate(vip, holder))
+    else {
         return Some(without_holder(vip));
     };
     let best = vip
@@ -136,17 +175,32 @@ fn delay_of_return(vip: &Vip, node: &Candidate) -> Option<Delay> {
         return Some(not_returned(vip, node));
     }
     let is_best = vip.candidates.iter().find(|best| best.eligible) == Some(node);
-    if is_best || vip.holder.is_none() { delay_of_home(vip) } else { None }
+    if is_best || vip.holder.is_none() {
+        delay_of_home(vip)
+    } else {
+        None
+    }
 }
 
 fn not_returned(vip: &Vip, node: &Candidate) -> Delay {
-    let text = format!("`{}` does not hold `{}`: {}", node.node, vip.name, reason(node));
-    Delay { is_obstacle: !takes_over(node), text }
+    let text = format!(
+        "`{}` does not hold `{}`: {}",
+        node.node,
+        vip.name,
+        reason(node)
+    );
+    Delay {
+        is_obstacle: !takes_over(node),
+        text,
+    }
 }
 
 fn without_holder(vip: &Vip) -> Delay {
-    let reasons: Vec<String> =
-        vip.candidates.iter().map(|node| format!("`{}`: {}", node.node, reason(node))).collect();
+    let reasons: Vec<String> = vip
+        .candidates
+        .iter()
+        .map(|node| format!("`{}`: {}", node.node, reason(node)))
+        .collect();
     Delay {
         is_obstacle: !vip.candidates.iter().any(|node| node.eligible),
         text: format!("no node holds `{}`\n  {}", vip.name, reasons.join("\n  ")),
@@ -154,31 +208,48 @@ fn without_holder(vip: &Vip) -> Delay {
 }
 
 fn candidate<'a>(vip: &'a Vip, node: &str) -> Option<&'a Candidate> {
-    vip.candidates.iter().find(|candidate| candidate.node == node)
+    vip.candidates
+        .iter()
+        .find(|candidate| candidate.node == node)
 }
 
 fn reason(node: &Candidate) -> &str {
-    node.explanation.as_ref().map_or("the reason is unknown", |explanation| &explanation.reason)
+    node.explanation
+        .as_ref()
+        .map_or("the reason is unknown", |explanation| &explanation.reason)
 }
 
 fn takes_over(node: &Candidate) -> bool {
-    node.explanation.as_ref().is_some_and(|explanation| explanation.takes_over)
+    node.explanation
+        .as_ref()
+        .is_some_and(|explanation| explanation.takes_over)
 }
 
 fn holder<'a>(status: &'a Status, vip: &str) -> Option<&'a String> {
-    status.vips.iter().find(|known| known.name == vip)?.holder.as_ref()
+    status
+        .vips
+        .iter()
+        .find(|known| known.name == vip)?
+        .holder
+        .as_ref()
 }
 
 /// One line for each node that has received VIPs.
 fn new_holders(before: &Status, status: &Status) -> String {
     let mut received: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for vip in &status.vips {
-        if let Some(node) = vip.holder.as_ref().filter(|node| holder(before, &vip.name) != Some(node)) {
+        if let Some(node) = vip
+            .holder
+            .as_ref()
+            .filter(|node| holder(before, &vip.name) != Some(node))
+        {
             received.entry(node).or_default().push(&vip.name);
         }
     }
-    let lines: Vec<String> =
-        received.iter().map(|(node, vips)| format!("{node} now holds {}\n", vips.join(", "))).collect();
+    let lines: Vec<String> = received
+        .iter()
+        .map(|(node, vips)| format!("{node} now holds {}\n", vips.join(", ")))
+        .collect();
     lines.concat()
 }
 
@@ -187,8 +258,9 @@ mod tests {
     use super::*;
     use chinthe_report::status::Explanation;
 
-    /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower priority: `H` holds, `c` is a
-    /// candidate, `t` takes over in a moment, `-` can't hold the VIP. The VIPs `v1` and `v2` are a group.
+    /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower
+    /// priority: `H` holds, `c` is a candidate, `t` takes over in a moment, `-` can't hold the VIP.
+    /// The VIPs `v1` and `v2` are a group.
     fn status(vips: &str) -> Status {
         let vip = |(number, roles): (u8, &str)| {
             let candidates = (1..).zip(roles.chars()).map(|(node, role)| Candidate {
@@ -209,13 +281,22 @@ mod tests {
                 ..Vip::default()
             }
         };
-        Status { vips: (1..).zip(vips.split(' ')).map(vip).collect(), ..Status::default() }
+        Status {
+            vips: (1..).zip(vips.split(' ')).map(vip).collect(),
+            ..Status::default()
+        }
     }
 
     #[test]
     fn a_command_waits_until_all_its_vips_have_moved_or_cannot_move() {
         let (drained, ready) = (Goal::Drained("ha1".into()), Goal::Ready("ha1".into()));
-        let (moved, home) = (Goal::Moved { vip: "v2".into(), node: "ha2".into() }, Goal::Home("v2".into()));
+        let (moved, home) = (
+            Goal::Moved {
+                vip: "v2".into(),
+                node: "ha2".into(),
+            },
+            Goal::Home("v2".into()),
+        );
         for (goal, before, now, expected) in [
             (&drained, "Hc", "Hc", "waits"),
             (&drained, "Hc", "-c", "waits"),
@@ -241,7 +322,13 @@ mod tests {
             (&Goal::Ready("ha2".into()), "H-", "Hc", "done"),
         ] {
             let delay = goal.delay(&status(before), &status(now));
-            let found = delay.map_or("done", |delay| if delay.is_obstacle { "obstacle" } else { "waits" });
+            let found = delay.map_or("done", |delay| {
+                if delay.is_obstacle {
+                    "obstacle"
+                } else {
+                    "waits"
+                }
+            });
             assert_eq!(found, expected, "{goal:?}: {before} -> {now}");
         }
     }

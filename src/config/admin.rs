@@ -43,18 +43,39 @@ pub enum Access {
 }
 
 pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
-    let (listen, port) = (section.get(key::ADMIN_LISTEN), section.get(key::ADMIN_NODE_PORT));
-    let (access, certificate) =
-        (section.get(key::ADMIN_NODE_ACCESS), section.get(key::ADMIN_CERTIFICATE_FILE));
+    let (listen, port) = (
+        section.get(key::ADMIN_LISTEN),
+        section.get(key::ADMIN_NODE_PORT),
+    );
+    let (access, certificate) = (
+        section.get(key::ADMIN_NODE_ACCESS),
+        section.get(key::ADMIN_CERTIFICATE_FILE),
+    );
     // Otherwise the file would suggest a protection that no listener has.
     for (key, is_set, needed) in [
-        (key::ADMIN_NODE_ACCESS.setting, access != Access::Metrics, key::ADMIN_NODE_PORT.setting),
-        (key::ADMIN_CERTIFICATE_FILE.setting, certificate.is_some(), key::ADMIN_NODE_PORT.setting),
-        (key::ADMIN_KEY_FILE.setting, section.has(key::ADMIN_KEY_FILE), key::ADMIN_CERTIFICATE_FILE.setting),
+        (
+            key::ADMIN_NODE_ACCESS.setting,
+            access != Access::Metrics,
+            key::ADMIN_NODE_PORT.setting,
+        ),
+        (
+            key::ADMIN_CERTIFICATE_FILE.setting,
+            certificate.is_some(),
+            key::ADMIN_NODE_PORT.setting,
+        ),
+        (
+            key::ADMIN_KEY_FILE.setting,
+            section.has(key::ADMIN_KEY_FILE),
+            key::ADMIN_CERTIFICATE_FILE.setting,
+        ),
     ] {
         if is_set && !section.mentions(needed) {
             let message = format!("`admin.{key}` has no effect without `{needed}`");
-            findings.absence(&section.span_of(key), message, format!("add `{needed}`, or remove `{key}`"));
+            findings.absence(
+                &section.span_of(key),
+                message,
+                format!("add `{needed}`, or remove `{key}`"),
+            );
         }
     }
     if listen.is_some_and(|listen| Some(listen.port()) == port && !listen.ip().is_loopback()) {
@@ -65,8 +86,17 @@ pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
             hint,
         );
     }
-    let tls_files = certificate.map(|file| [file.clone(), section.get(key::ADMIN_KEY_FILE).unwrap_or(file)]);
-    let node_port = port.map(|port| NodePort { port, access, tls_files });
+    let tls_files = certificate.map(|file| {
+        [
+            file.clone(),
+            section.get(key::ADMIN_KEY_FILE).unwrap_or(file),
+        ]
+    });
+    let node_port = port.map(|port| NodePort {
+        port,
+        access,
+        tls_files,
+    });
     Admin {
         listen,
         socket: section.get(key::ADMIN_SOCKET),

@@ -40,9 +40,14 @@ impl Backend {
             name: self.name.clone(),
             address: match &self.address {
                 Endpoint::Address(address) => BackendAddress::Fixed(*address),
-                name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
+                name @ (Endpoint::Name(..) | Endpoint::Service(_)) => {
+                    BackendAddress::Name(name.to_string())
+                }
             },
-            check_interval: check.interval.max(check.interval_down).max(check.interval_fast)
+            check_interval: check
+                .interval
+                .max(check.interval_down)
+                .max(check.interval_fast)
                 + check.connect_timeout.unwrap_or_default()
                 + check.timeout,
             rise: check.rise,
@@ -56,11 +61,16 @@ impl Backend {
 pub(super) fn backends(service: &Section, findings: &mut Findings<'_>) -> Vec<Backend> {
     let sections = service.sections(key::SERVICE_BACKEND);
     // Each backend can have its own command or agent.
-    let is_used =
-        sections.is_empty() || sections.iter().any(|backend| !backend.has(key::SERVICE_BACKEND_CHECK));
+    let is_used = sections.is_empty()
+        || sections
+            .iter()
+            .any(|backend| !backend.has(key::SERVICE_BACKEND_CHECK));
     let common = health_check::of_backend(service, None, is_used, findings);
     unique_names("backend", sections, key::SERVICE_BACKEND_NAME, findings);
-    sections.iter().map(|section| read_backend(section, service, &common, findings)).collect()
+    sections
+        .iter()
+        .map(|section| read_backend(section, service, &common, findings))
+        .collect()
 }
 
 fn read_backend(
@@ -69,10 +79,17 @@ fn read_backend(
     common: &HealthCheck,
     findings: &mut Findings<'_>,
 ) -> Backend {
-    let own = backend.has(key::SERVICE_BACKEND_CHECK).then(|| backend.section(key::SERVICE_BACKEND_CHECK));
-    let mut check =
-        if own.is_some() { health_check::of_backend(service, own, true, findings) } else { common.clone() };
-    let proxy_header = backend.get(key::SERVICE_BACKEND_SEND_PROXY).or(service.get(key::SERVICE_SEND_PROXY));
+    let own = backend
+        .has(key::SERVICE_BACKEND_CHECK)
+        .then(|| backend.section(key::SERVICE_BACKEND_CHECK));
+    let mut check = if own.is_some() {
+        health_check::of_backend(service, own, true, findings)
+    } else {
+        common.clone()
+    };
+    let proxy_header = backend
+        .get(key::SERVICE_BACKEND_SEND_PROXY)
+        .or(service.get(key::SERVICE_SEND_PROXY));
     if check.has_header_of_backend {
         check.proxy_header = proxy_header;
     }

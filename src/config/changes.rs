@@ -1,6 +1,8 @@
-//! What distinguishes two configurations: the digest that nodes compare, and the difference that a reload reports.
+//! What distinguishes two configurations: the digest that nodes compare, and the difference that a
+//! reload reports.
 //!
-//! Both are made from the options that the file sets to other values than their defaults, so a new option needs no code here.
+//! Both are made from the options that the file sets to other values than their defaults, so a new
+//! option needs no code here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,7 +13,8 @@ use super::file::{Entry, Section, Value, default_scalar};
 use super::options::{self as key, Change, Kind, SETTINGS, Setting};
 use super::{Config, Identity};
 
-/// Options that may differ between nodes, and are not part of the digest. Two nodes on one host need their own `listen` and `socket`.
+/// Options that may differ between nodes, and are not part of the digest. Two nodes on one host
+/// need their own `listen` and `socket`.
 const NODE_SPECIFIC: [&str; 4] = [
     key::CLUSTER_SEEDS.setting.path,
     key::CLUSTER_SECRET_FILE.setting.path,
@@ -26,9 +29,11 @@ pub(crate) struct Values(BTreeMap<Key, String>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     path: &'static str,
-    /// The names of the tables around the option: `vi_1`, `myweb/web1`. Empty for tables that exist once.
+    /// The names of the tables around the option: `vi_1`, `myweb/web1`. Empty for tables that exist
+    /// once.
     owner: String,
-    /// The node in an option with a value per node, the address in a VIP's addresses. Otherwise empty.
+    /// The node in an option with a value per node, the address in a VIP's addresses. Otherwise
+    /// empty.
     part: String,
 }
 
@@ -41,21 +46,31 @@ impl Values {
     }
 
     fn add_section(&mut self, section: &Section, owner: &str) {
-        // The options that a `[[check]]` shares with `service.check` count as one. A service may have the same name.
-        let is_check = section.entries.iter().any(|entry| entry.setting == key::CHECK_NAME.setting);
+        // The options that a `[[check]]` shares with `service.check` count as one. A service may
+        // have the same name.
+        let is_check = section
+            .entries
+            .iter()
+            .any(|entry| entry.setting == key::CHECK_NAME.setting);
         let (shared, own): (Vec<_>, Vec<_>) = section
             .entries
             .iter()
             .partition(|entry| is_check && entry.setting.table() != key::CHECK.setting.path);
         if !shared.is_empty() {
-            self.add(key::CHECK_COMMAND.setting, owner, "server", shared.into_iter().map(line).collect());
+            self.add(
+                key::CHECK_COMMAND.setting,
+                owner,
+                "server",
+                shared.into_iter().map(line).collect(),
+            );
         }
         for entry in own {
             let setting = entry.setting;
             let default = default_scalar(setting);
             match &entry.value {
                 Value::Section(inner) if matches!(setting.kind, Kind::Override(_)) => {
-                    // These values replace others of the same file. So one that equals the default counts, too.
+                    // These values replace others of the same file. So one that equals the default
+                    // counts, too.
                     self.add(setting, owner, "", inner.entries.iter().map(line).collect());
                 }
                 Value::Section(inner) => self.add_section(inner, owner),
@@ -64,9 +79,16 @@ impl Values {
                 }
                 Value::Sections(sections) => {
                     for inner in sections {
-                        let name = inner.entries.iter().find(|entry| entry.setting.key() == "name");
+                        let name = inner
+                            .entries
+                            .iter()
+                            .find(|entry| entry.setting.key() == "name");
                         let name = name.map(|entry| text(&entry.value)).unwrap_or_default();
-                        let owner = if owner.is_empty() { name } else { format!("{owner}/{name}") };
+                        let owner = if owner.is_empty() {
+                            name
+                        } else {
+                            format!("{owner}/{name}")
+                        };
                         self.add_section(inner, &owner);
                     }
                 }
@@ -79,7 +101,9 @@ impl Values {
                     }
                 }
                 Value::Scalar(value) if Some(value) == default.as_ref() => {}
-                Value::Scalar(_) | Value::List(_) => self.add(setting, owner, "", text(&entry.value)),
+                Value::Scalar(_) | Value::List(_) => {
+                    self.add(setting, owner, "", text(&entry.value))
+                }
             }
         }
     }
@@ -89,19 +113,31 @@ impl Values {
             // One concept with two spellings.
             for address in text.lines() {
                 let (ip, prefix) = address.split_once('/').unwrap_or((address, ""));
-                let key = Key { path: key::VIP_ADDRESS.setting.path, owner: owner.into(), part: ip.into() };
+                let key = Key {
+                    path: key::VIP_ADDRESS.setting.path,
+                    owner: owner.into(),
+                    part: ip.into(),
+                };
                 self.0.insert(key, prefix.to_owned());
             }
             return;
         }
-        self.0.insert(Key { path: setting.path, owner: owner.into(), part: part.into() }, text);
+        self.0.insert(
+            Key {
+                path: setting.path,
+                owner: owner.into(),
+                part: part.into(),
+            },
+            text,
+        );
     }
 
     /// One line per option. Text is escaped, so that no value can look like another line.
     fn lines(&self) -> String {
         let mut out = String::new();
         for (Key { path, owner, part }, value) in &self.0 {
-            writeln!(out, "{path} {owner:?} {part:?} {value:?}").expect("writing to a String can't fail");
+            writeln!(out, "{path} {owner:?} {part:?} {value:?}")
+                .expect("writing to a String can't fail");
         }
         out
     }
@@ -115,20 +151,28 @@ impl Values {
     /// The names of the tables `table`: of all VIPs, all services, …
     fn names(&self, table: &str) -> BTreeSet<&str> {
         let is_name = |key: &&Key| key.path.strip_prefix(table) == Some(".name");
-        self.0.keys().filter(is_name).map(|key| key.owner.as_str()).collect()
+        self.0
+            .keys()
+            .filter(is_name)
+            .map(|key| key.owner.as_str())
+            .collect()
     }
 
     /// The values of an option that apply to this node, where the option can have a value per node.
     fn own(&self, option: &Key, me: &Identity) -> Vec<(&str, &str)> {
-        let of_option =
-            self.0.iter().filter(|(key, _)| (key.path, &key.owner) == (option.path, &option.owner));
+        let of_option = self
+            .0
+            .iter()
+            .filter(|(key, _)| (key.path, &key.owner) == (option.path, &option.owner));
         let (all, named): (Vec<_>, Vec<_>) = of_option
             .map(|(key, value)| (key.part.as_str(), value.as_str()))
             .partition(|(part, _)| part.is_empty());
         // An entry of `cluster.nodes` also applies if it has this node's address.
         let address = me.address.to_string();
-        let own: Vec<_> =
-            named.into_iter().filter(|(part, value)| *part == me.name || *value == address).collect();
+        let own: Vec<_> = named
+            .into_iter()
+            .filter(|(part, value)| *part == me.name || *value == address)
+            .collect();
         if own.is_empty() { all } else { own }
     }
 }
@@ -151,20 +195,37 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// SHA-256 over all options except those that may differ between nodes: `seeds`, `secret_file`, `admin.listen` and `admin.socket`.
+/// SHA-256 over all options except those that may differ between nodes: `seeds`, `secret_file`,
+/// `admin.listen` and `admin.socket`.
 ///
-/// The order of checks and of backends counts, because nodes with the same digest exchange their results by position.
+/// The order of checks and of backends counts, because nodes with the same digest exchange their
+/// results by position.
 pub fn digest(config: &Config) -> [u8; 32] {
     let mut orders: BTreeMap<Option<&str>, Vec<&str>> = BTreeMap::new();
-    orders.insert(None, config.checks.iter().map(|check| &*check.name).collect());
+    orders.insert(
+        None,
+        config.checks.iter().map(|check| &*check.name).collect(),
+    );
     for service in &config.services {
-        orders.insert(Some(&service.name), service.backends.iter().map(|backend| &*backend.name).collect());
+        orders.insert(
+            Some(&service.name),
+            service
+                .backends
+                .iter()
+                .map(|backend| &*backend.name)
+                .collect(),
+        );
     }
     let mut text = config.values.without_node_specific().lines();
     // Like an option with its default, the order by name has no line.
     for (service, names) in orders.iter().filter(|(_, names)| !names.is_sorted()) {
-        writeln!(text, "order {:?} {:?}", service.unwrap_or_default(), names.join(" "))
-            .expect("writing to a String can't fail");
+        writeln!(
+            text,
+            "order {:?} {:?}",
+            service.unwrap_or_default(),
+            names.join(" ")
+        )
+        .expect("writing to a String can't fail");
     }
     Sha256::digest(text).into()
 }
@@ -172,7 +233,9 @@ pub fn digest(config: &Config) -> [u8; 32] {
 /// A short digest of `admin.listen` and `admin.socket`, which [`digest`] leaves out.
 pub fn admin_listeners_digest(config: &Config) -> String {
     let mut values = config.values.clone();
-    values.0.retain(|key, _| key.path.starts_with("admin.") && NODE_SPECIFIC.contains(&key.path));
+    values
+        .0
+        .retain(|key, _| key.path.starts_with("admin.") && NODE_SPECIFIC.contains(&key.path));
     hex(&Sha256::digest(values.lines())[..8])
 }
 
@@ -190,7 +253,8 @@ pub struct Difference {
     pub changed: Vec<String>,
 }
 
-/// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't matter.
+/// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
+/// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {
     let (before, after) = (&before.values, &after.values);
     let mut found = Difference::default();
@@ -212,17 +276,30 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
             }
         }
     }
-    for key in before.0.keys().chain(after.0.keys()).collect::<BTreeSet<_>>() {
+    for key in before
+        .0
+        .keys()
+        .chain(after.0.keys())
+        .collect::<BTreeSet<_>>()
+    {
         if before.0.get(key) == after.0.get(key) || !is_in_both(key.table(), &key.owner) {
             continue;
         }
         if key.needs_restart(before, after, me) {
-            let of = if key.owner.is_empty() { String::new() } else { format!(" of `{}`", key.owner) };
+            let of = if key.owner.is_empty() {
+                String::new()
+            } else {
+                format!(" of `{}`", key.owner)
+            };
             found.needs_restart.push(format!("`{}`{of}", key.path));
         } else if key.owner.is_empty() {
             found.changed.push(key.path.to_owned());
         } else {
-            found.changed.push(format!("{}: {}", key.owner, &key.path[key.table().len() + 1..]));
+            found.changed.push(format!(
+                "{}: {}",
+                key.owner,
+                &key.path[key.table().len() + 1..]
+            ));
         }
     }
     found.needs_restart.dedup();
@@ -231,11 +308,16 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
 }
 
 impl Key {
-    /// The path of the innermost table around the option: `cluster`, `vip`, `service`, `service.backend`. The owner of a
-    /// backend's option is `SERVICE/BACKEND`, so the number of names is the depth of the table.
+    /// The path of the innermost table around the option: `cluster`, `vip`, `service`,
+    /// `service.backend`. The owner of a backend's option is `SERVICE/BACKEND`, so the number of
+    /// names is the depth of the table.
     fn table(&self) -> &'static str {
         let depth = self.owner.split('/').count();
-        let end = self.path.match_indices('.').nth(depth - 1).map_or(self.path.len(), |(at, _)| at);
+        let end = self
+            .path
+            .match_indices('.')
+            .nth(depth - 1)
+            .map_or(self.path.len(), |(at, _)| at);
         &self.path[..end]
     }
 
@@ -289,7 +371,9 @@ listen = ["*:25"]
 "#;
 
     fn config(text: &str) -> Config {
-        parse(text, "test.toml").unwrap_or_else(|problems| panic!("{problems}")).0
+        parse(text, "test.toml")
+            .unwrap_or_else(|problems| panic!("{problems}"))
+            .0
     }
 
     fn digest_of(text: &str) -> [u8; 32] {
@@ -298,7 +382,10 @@ listen = ["*:25"]
 
     /// The difference on ha1 after a replacement in `FILE`.
     fn difference_after(from: &str, to: &str) -> Difference {
-        let me = Identity { name: "ha1".into(), address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)) };
+        let me = Identity {
+            name: "ha1".into(),
+            address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+        };
         assert!(FILE.contains(from), "{from}");
         difference(&config(FILE), &config(&FILE.replacen(from, to, 1)), &me)
     }
@@ -307,7 +394,10 @@ listen = ["*:25"]
     fn seeds_secret_and_admin_listeners_are_not_part_of_the_digest() {
         let text = example();
         let other = text
-            .replace("seeds = [\"192.168.56.21\", \"192.168.56.22\"]", "seeds = [\"ha1\"]")
+            .replace(
+                "seeds = [\"192.168.56.21\", \"192.168.56.22\"]",
+                "seeds = [\"ha1\"]",
+            )
             .replace("/etc/chinthe/secret\"", "/tmp/secret\"")
             .replace("127.0.0.1:7781", "127.0.0.1:7791")
             .replace("/run/chinthe/admin.sock", "");
@@ -332,15 +422,20 @@ listen = ["*:25"]
             ("# node_port", "node_port"),
             ("# token_file", "token_file"),
         ] {
-            assert_ne!(digest_of(&text), digest_of(&text.replace(from, to)), "{from} -> {to}");
+            assert_ne!(
+                digest_of(&text),
+                digest_of(&text.replace(from, to)),
+                "{from} -> {to}"
+            );
         }
     }
 
     #[test]
     fn the_order_of_backends_and_of_checks_is_part_of_the_digest() {
-        for (table, option) in
-            [("service.backend", "address = '192.0.2.1:80'"), ("check", "command = ['true']")]
-        {
+        for (table, option) in [
+            ("service.backend", "address = '192.0.2.1:80'"),
+            ("check", "command = ['true']"),
+        ] {
             let digest = |[first, second]: [&str; 2]| {
                 let entry = |name| format!("[[{table}]]\nname = '{name}'\n{option}\n");
                 digest_of(&format!("{FILE}{}{}", entry(first), entry(second)))
@@ -365,27 +460,66 @@ listen = ["*:25"]
     fn a_reload_applies_most_changes_and_names_them() {
         for (from, to, changed) in [
             ("seeds = []", "seeds = [\"192.0.2.1\"]", "cluster.seeds"),
-            ("ha2 = \"192.0.2.2\"", "ha3 = \"192.0.2.3\"", "cluster.nodes"),
+            (
+                "ha2 = \"192.0.2.2\"",
+                "ha3 = \"192.0.2.3\"",
+                "cluster.nodes",
+            ),
             ("weight = 2", "weight = 3", "vi_1: track"),
-            ("interface = \"eth1\"", "interface = \"eth1\"\npriority = 90", "vi_2: priority"),
+            (
+                "interface = \"eth1\"",
+                "interface = \"eth1\"\npriority = 90",
+                "vi_2: priority",
+            ),
             ("ha2 = \"eth2\"", "ha2 = \"eth3\"", "vi_1: interface"),
-            ("\"web1\"", "\"web2\"", "backend web/web2 added, backend web/web1 removed"),
-            ("name = \"mail\"", "name = \"smtp\"", "service smtp added, service mail removed"),
+            (
+                "\"web1\"",
+                "\"web2\"",
+                "backend web/web2 added, backend web/web1 removed",
+            ),
+            (
+                "name = \"mail\"",
+                "name = \"smtp\"",
+                "service smtp added, service mail removed",
+            ),
             ("192.0.2.69", "192.0.2.68", "vi_1: address"),
             ("2.69/24", "2.69/25", "vi_1: address"),
             ("ha1 = \"eth1\"", "ha1 = \"eth0\"", "vi_1: interface"),
-            ("name = \"vi_2\"", "name = \"vi_3\"", "vip vi_3 added, vip vi_2 removed"),
+            (
+                "name = \"vi_2\"",
+                "name = \"vi_3\"",
+                "vip vi_3 added, vip vi_2 removed",
+            ),
             ("*:80", "*:81", "web: listen"),
             ("192.0.2.11:80", "192.0.2.12:80", "web/web1: address"),
             ("2.11:80\"", "2.11:80\"\nweight = 5", "web/web1: weight"),
-            ("*:80\"]", "*:80\"]\ncheck = { fall = 5 }", "web: check.fall"),
-            ("*:80\"]", "*:80\"]\ntimeout = { client = \"9s\" }", "web: timeout.client"),
+            (
+                "*:80\"]",
+                "*:80\"]\ncheck = { fall = 5 }",
+                "web: check.fall",
+            ),
+            (
+                "*:80\"]",
+                "*:80\"]\ntimeout = { client = \"9s\" }",
+                "web: timeout.client",
+            ),
             ("[\"true\"]", "[\"false\"]", "disk: command"),
-            ("[[check]]", "[metrics]\ndetail = \"holder\"\n[[check]]", "metrics.detail"),
-            ("address = \"192.0.2.70\"", "addresses = [\"192.0.2.70\"]", ""),
+            (
+                "[[check]]",
+                "[metrics]\ndetail = \"holder\"\n[[check]]",
+                "metrics.detail",
+            ),
+            (
+                "address = \"192.0.2.70\"",
+                "addresses = [\"192.0.2.70\"]",
+                "",
+            ),
         ] {
             let found = difference_after(from, to);
-            assert_eq!((found.needs_restart, found.changed.join(", ")), (Vec::new(), changed.to_owned()));
+            assert_eq!(
+                (found.needs_restart, found.changed.join(", ")),
+                (Vec::new(), changed.to_owned())
+            );
         }
     }
 
@@ -393,15 +527,31 @@ listen = ["*:25"]
     fn changes_that_need_a_restart_are_named() {
         for (from, to, setting) in [
             ("\"myweb\"", "\"other\"", "`cluster.name`"),
-            ("ha1 = \"192.0.2.1\"", "ha1 = \"192.0.2.3\"", "`cluster.nodes`"),
-            ("ha1 = \"192.0.2.1\"", "ha7 = \"192.0.2.1\"", "`cluster.nodes`"),
+            (
+                "ha1 = \"192.0.2.1\"",
+                "ha1 = \"192.0.2.3\"",
+                "`cluster.nodes`",
+            ),
+            (
+                "ha1 = \"192.0.2.1\"",
+                "ha7 = \"192.0.2.1\"",
+                "`cluster.nodes`",
+            ),
             (
                 "seeds = []",
                 "seeds = []\nquorum = \"majority\"\nexpected_nodes = 3",
                 "`cluster.expected_nodes`, `cluster.quorum`",
             ),
-            ("[[check]]", "[admin]\nlisten = \"\"\n[[check]]", "`admin.listen`"),
-            ("[[check]]", "[proxy]\nworkers = 3\n[[check]]", "`proxy.workers`"),
+            (
+                "[[check]]",
+                "[admin]\nlisten = \"\"\n[[check]]",
+                "`admin.listen`",
+            ),
+            (
+                "[[check]]",
+                "[proxy]\nworkers = 3\n[[check]]",
+                "`proxy.workers`",
+            ),
         ] {
             assert_eq!(difference_after(from, to).needs_restart.join(", "), setting);
         }

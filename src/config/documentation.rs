@@ -1,4 +1,5 @@
-//! Documentation made from the table of options: `config/example.toml` and the reference in `config/guide/reference.md`.
+//! Documentation made from the table of options: `config/example.toml` and the reference in
+//! `config/guide/reference.md`.
 
 use super::options::{Absent, Change, Kind, SETTINGS, Setting};
 use super::values::expects;
@@ -31,7 +32,8 @@ pub fn example() -> String {
 
 /// The table of all options in Markdown, for `config/guide/reference.md`.
 pub fn reference() -> String {
-    let mut out = String::from("| option | value | default | reload | meaning |\n|---|---|---|---|---|\n");
+    let mut out =
+        String::from("| option | value | default | reload | meaning |\n|---|---|---|---|---|\n");
     for setting in SETTINGS {
         let default = match (setting.absent, setting.kind) {
             (_, Kind::Table | Kind::Tables | Kind::Inline) => String::new(),
@@ -44,9 +46,16 @@ pub fn reference() -> String {
             Kind::Tables => (format!("**[[{}]]**", setting.path), String::new()),
             kind => (format!("`{}`", setting.path), expects(kind)),
         };
-        let reload = if setting.change == Change::Restart { "new daemon" } else { "" };
+        let reload = if setting.change == Change::Restart {
+            "new daemon"
+        } else {
+            ""
+        };
         let meaning = setting.meaning.replace('|', "\\|");
-        write_line(&mut out, &format!("| {name} | {value} | {default} | {reload} | {meaning} |"));
+        write_line(
+            &mut out,
+            &format!("| {name} | {value} | {default} | {reload} | {meaning} |"),
+        );
     }
     out
 }
@@ -81,11 +90,22 @@ fn write_key(out: &mut String, setting: &Setting) {
     for inner in Setting::below(setting.path) {
         write_comment(out, &format!("  {}: ", inner.key()), inner.meaning);
         for innermost in Setting::below(inner.path) {
-            write_comment(out, &format!("    {}: ", innermost.key()), innermost.meaning);
+            write_comment(
+                out,
+                &format!("    {}: ", innermost.key()),
+                innermost.meaning,
+            );
         }
     }
-    let mark = if matches!(setting.absent, Absent::Commented(_)) { "# " } else { "" };
-    write_line(out, &format!("{mark}{} = {}", setting.key(), setting.sample()));
+    let mark = if matches!(setting.absent, Absent::Commented(_)) {
+        "# "
+    } else {
+        ""
+    };
+    write_line(
+        out,
+        &format!("{mark}{} = {}", setting.key(), setting.sample()),
+    );
 }
 
 /// Writes a wrapped comment. Text after `lead` is indented on further lines.

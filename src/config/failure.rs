@@ -17,16 +17,23 @@ pub struct Failure {
 impl Failure {
     /// A failure with a hint.
     pub fn new(message: impl Display, hint: impl Display) -> Self {
-        Self { message: message.to_string(), hint: Some(hint.to_string()) }
+        Self {
+            message: message.to_string(),
+            hint: Some(hint.to_string()),
+        }
     }
 
     /// A failure without a known next step.
     pub fn without_hint(message: impl Display) -> Self {
-        Self { message: message.to_string(), hint: None }
+        Self {
+            message: message.to_string(),
+            hint: None,
+        }
     }
 }
 
-/// One or more failures as an operator reads them: lines of `error: …` and `hint: …`, without a final line break.
+/// One or more failures as an operator reads them: lines of `error: …` and `hint: …`, without a
+/// final line break.
 ///
 /// In this form, errors go from the daemon to a command, and from a new daemon to the old one.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -64,7 +71,10 @@ impl From<Failure> for ErrorReport {
 
 impl FromIterator<Failure> for ErrorReport {
     fn from_iter<I: IntoIterator<Item = Failure>>(failures: I) -> Self {
-        let reports: Vec<String> = failures.into_iter().map(|failure| Self::from(failure).0).collect();
+        let reports: Vec<String> = failures
+            .into_iter()
+            .map(|failure| Self::from(failure).0)
+            .collect();
         Self(reports.join("\n"))
     }
 }

@@ -1,7 +1,8 @@
 //! Reads the text of a configuration file against the table of options.
 //!
-//! Reading goes on after a mistake, so that one run reports all of them. The result has a value for each option that the
-//! file sets correctly or that has a default. An option with a wrong value is missing in it.
+//! Reading goes on after a mistake, so that one run reports all of them. The result has a value for
+//! each option that the file sets correctly or that has a default. An option with a wrong value is
+//! missing in it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -51,7 +52,10 @@ pub(super) struct Entry {
 pub(super) enum Value {
     Scalar(Scalar),
     List(Vec<At<Scalar>>),
-    Nodes { all: Option<Scalar>, nodes: ByNode<Scalar> },
+    Nodes {
+        all: Option<Scalar>,
+        nodes: ByNode<Scalar>,
+    },
     Section(Section),
     Sections(Vec<Section>),
 }
@@ -60,14 +64,26 @@ pub(super) enum Value {
 pub(super) fn read(text: &str, findings: &mut Findings<'_>) -> Section {
     let (table, errors) = DeTable::parse_recoverable(text);
     syntax::note(&errors, findings);
-    Reader { findings, range_ports: 0 }.section("", table.get_ref(), 0..0)
+    Reader {
+        findings,
+        range_ports: 0,
+    }
+    .section("", table.get_ref(), 0..0)
 }
 
 /// Whether an option accepts `value`, written as in the file.
 pub fn accepts(setting: &'static Setting, value: &str) -> bool {
-    let Ok(value) = DeValue::parse(value) else { return false };
+    let Ok(value) = DeValue::parse(value) else {
+        return false;
+    };
     let mut findings = Findings::new("");
-    Reader { findings: &mut findings, range_ports: 0 }.value(setting, &value).is_some() && !findings.any()
+    Reader {
+        findings: &mut findings,
+        range_ports: 0,
+    }
+    .value(setting, &value)
+    .is_some()
+        && !findings.any()
 }
 
 impl Section {
@@ -83,20 +99,32 @@ impl Section {
 
     /// The single value of `key` with its position, unless it is missing or wrong.
     pub(super) fn get_at<T: FromValue>(&self, key: Key<T>) -> Option<At<T::Item>> {
-        let Value::Scalar(scalar) = self.value(key.setting)? else { return None };
-        Some(At { value: FromScalar::from_scalar(scalar)?, span: self.span_of(key) })
+        let Value::Scalar(scalar) = self.value(key.setting)? else {
+            return None;
+        };
+        Some(At {
+            value: FromScalar::from_scalar(scalar)?,
+            span: self.span_of(key),
+        })
     }
 
     /// The items of a list with their positions, without wrong ones.
     pub(super) fn list_at<T: FromScalar>(&self, key: Key<Vec<T>>) -> Vec<At<T>> {
-        let Some(Value::List(list)) = self.value(key.setting) else { return Vec::new() };
+        let Some(Value::List(list)) = self.value(key.setting) else {
+            return Vec::new();
+        };
         list.iter().filter_map(At::read).collect()
     }
 
     /// The values for named nodes with their positions.
     pub(super) fn nodes_at<T: FromScalar>(&self, key: Key<PerNode<T>>) -> ByNode<T> {
-        let Some(Value::Nodes { nodes, .. }) = self.value(key.setting) else { return Vec::new() };
-        nodes.iter().filter_map(|(name, at)| Some((name.clone(), at.read()?))).collect()
+        let Some(Value::Nodes { nodes, .. }) = self.value(key.setting) else {
+            return Vec::new();
+        };
+        nodes
+            .iter()
+            .filter_map(|(name, at)| Some((name.clone(), at.read()?)))
+            .collect()
     }
 
     /// The table `key`. A missing or wrong one has no entries.
@@ -123,7 +151,9 @@ impl Section {
 
     /// The position of the value of `key`, or of the table's header if the file doesn't set it.
     pub(super) fn span_of(&self, key: impl Into<&'static Setting>) -> Range<usize> {
-        self.entry(key.into()).map_or(&self.span, |entry| &entry.span).clone()
+        self.entry(key.into())
+            .map_or(&self.span, |entry| &entry.span)
+            .clone()
     }
 
     /// Whether the file sets `key`, correctly or not.
@@ -132,7 +162,11 @@ impl Section {
     }
 
     const fn new(span: Range<usize>) -> Self {
-        Self { span, entries: Vec::new(), mentioned: Vec::new() }
+        Self {
+            span,
+            entries: Vec::new(),
+            mentioned: Vec::new(),
+        }
     }
 
     fn value(&self, setting: &Setting) -> Option<&Value> {
@@ -145,14 +179,23 @@ impl Section {
             entry.setting.table().ends_with(setting.table())
                 || setting.table().ends_with(entry.setting.table())
         };
-        debug_assert!(self.entries.first().is_none_or(is_own), "`{}` is in another table", setting.path);
-        self.entries.iter().find(|entry| entry.setting.path == setting.path)
+        debug_assert!(
+            self.entries.first().is_none_or(is_own),
+            "`{}` is in another table",
+            setting.path
+        );
+        self.entries
+            .iter()
+            .find(|entry| entry.setting.path == setting.path)
     }
 }
 
 impl At<Scalar> {
     fn read<T: FromScalar>(&self) -> Option<At<T>> {
-        Some(At { value: T::from_scalar(&self.value)?, span: self.span.clone() })
+        Some(At {
+            value: T::from_scalar(&self.value)?,
+            span: self.span.clone(),
+        })
     }
 }
 
@@ -168,9 +211,12 @@ impl<T: FromScalar> FromValue for T {
     type Item = T;
 
     fn from_value(value: Option<&Value>, setting: &Setting) -> T {
-        // The mistake is recorded, so the file will be refused. With the table's sample, the search for more mistakes goes on.
+        // The mistake is recorded, so the file will be refused. With the table's sample, the search
+        // for more mistakes goes on.
         let sample = || T::from_scalar(&parse_scalar(setting.kind, &setting.sample())?);
-        Option::from_value(value, setting).or_else(sample).expect("a test checks the types in the table")
+        Option::from_value(value, setting)
+            .or_else(sample)
+            .expect("a test checks the types in the table")
     }
 }
 
@@ -178,7 +224,9 @@ impl<T: FromScalar> FromValue for Option<T> {
     type Item = T;
 
     fn from_value(value: Option<&Value>, _: &Setting) -> Self {
-        let Some(Value::Scalar(scalar)) = value else { return None };
+        let Some(Value::Scalar(scalar)) = value else {
+            return None;
+        };
         T::from_scalar(scalar)
     }
 }
@@ -187,8 +235,12 @@ impl<T: FromScalar> FromValue for Vec<T> {
     type Item = T;
 
     fn from_value(value: Option<&Value>, _: &Setting) -> Self {
-        let Some(Value::List(list)) = value else { return Vec::new() };
-        list.iter().filter_map(|at| T::from_scalar(&at.value)).collect()
+        let Some(Value::List(list)) = value else {
+            return Vec::new();
+        };
+        list.iter()
+            .filter_map(|at| T::from_scalar(&at.value))
+            .collect()
     }
 }
 
@@ -197,10 +249,18 @@ impl<T: FromScalar> FromValue for PerNode<T> {
 
     fn from_value(value: Option<&Value>, _: &Setting) -> Self {
         let Some(Value::Nodes { all, nodes }) = value else {
-            return Self { default: None, nodes: [].into() };
+            return Self {
+                default: None,
+                nodes: [].into(),
+            };
         };
-        let nodes = nodes.iter().filter_map(|(name, at)| Some((name.value.clone(), at.read()?.value)));
-        Self { default: all.as_ref().and_then(T::from_scalar), nodes: nodes.collect() }
+        let nodes = nodes
+            .iter()
+            .filter_map(|(name, at)| Some((name.value.clone(), at.read()?.value)));
+        Self {
+            default: all.as_ref().and_then(T::from_scalar),
+            nodes: nodes.collect(),
+        }
     }
 }
 
@@ -255,11 +315,16 @@ impl Reader<'_, '_> {
     fn set_options(&mut self, path: &str, table: &DeTable<'_>, span: Range<usize>) -> Section {
         let mut section = Section::new(span);
         for (key, value) in table {
-            match Setting::accepted_in(path).find(|setting| setting.key() == key.get_ref().as_ref()) {
+            match Setting::accepted_in(path).find(|setting| setting.key() == key.get_ref().as_ref())
+            {
                 Some(setting) => {
                     section.mentioned.push(setting.path);
                     if let Some(found) = self.value(setting, value) {
-                        section.entries.push(Entry { setting, span: value.span(), value: found });
+                        section.entries.push(Entry {
+                            setting,
+                            span: value.span(),
+                            value: found,
+                        });
                     }
                 }
                 None => self.unknown_key(path, key),
@@ -270,9 +335,9 @@ impl Reader<'_, '_> {
 
     fn value(&mut self, setting: &'static Setting, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         match (setting.kind, value.get_ref()) {
-            (Kind::Table | Kind::Inline, DeValue::Table(table)) => {
-                Some(Value::Section(self.section(setting.path, table, value.span())))
-            }
+            (Kind::Table | Kind::Inline, DeValue::Table(table)) => Some(Value::Section(
+                self.section(setting.path, table, value.span()),
+            )),
             (Kind::Override(path), DeValue::Table(table)) => {
                 Some(Value::Section(self.set_options(path, table, value.span())))
             }
@@ -284,7 +349,11 @@ impl Reader<'_, '_> {
                     format!("write `[{key}]`"),
                 );
                 let table = list.iter().find_map(|item| item.get_ref().as_table())?;
-                Some(Value::Section(self.section(setting.path, table, value.span())))
+                Some(Value::Section(self.section(
+                    setting.path,
+                    table,
+                    value.span(),
+                )))
             }
             (Kind::Tables | Kind::Rows, DeValue::Array(list)) => {
                 Some(Value::Sections(self.rows(setting, list)))
@@ -296,33 +365,51 @@ impl Reader<'_, '_> {
                     format!("`[{path}]` must be `[[{path}]]`, because a file can have several"),
                     format!("write `[[{path}]]` before each one"),
                 );
-                Some(Value::Sections(vec![self.section(path, table, value.span())]))
+                Some(Value::Sections(vec![self.section(
+                    path,
+                    table,
+                    value.span(),
+                )]))
             }
             (Kind::List(kind) | Kind::NonEmpty(kind), DeValue::Array(list)) => {
                 if list.is_empty() && matches!(setting.kind, Kind::NonEmpty(_)) {
-                    let failure = Failure { message: "must not be empty".into(), hint: example(setting) };
+                    let failure = Failure {
+                        message: "must not be empty".into(),
+                        hint: example(setting),
+                    };
                     self.invalid(setting, &value.span(), failure);
                     return None;
                 }
-                let items = list.iter().filter_map(|item| self.scalar(setting, *kind, item));
+                let items = list
+                    .iter()
+                    .filter_map(|item| self.scalar(setting, *kind, item));
                 Some(Value::List(items.collect()))
             }
             (Kind::PerNode(_), DeValue::Table(table))
                 if table.is_empty()
                     && matches!(setting.absent, Absent::Required(_) | Absent::Optional(_)) =>
             {
-                let failure = Failure { message: "has no node".into(), hint: example(setting) };
+                let failure = Failure {
+                    message: "has no node".into(),
+                    hint: example(setting),
+                };
                 self.invalid(setting, &value.span(), failure);
                 None
             }
             (Kind::PerNode(kind) | Kind::ByNode(kind), DeValue::Table(table)) => {
                 let nodes = self.by_node(setting, *kind, table);
                 // Nodes that the table doesn't name have the default.
-                Some(Value::Nodes { all: default_scalar(setting), nodes })
+                Some(Value::Nodes {
+                    all: default_scalar(setting),
+                    nodes,
+                })
             }
             (Kind::PerNode(kind), _) => {
                 let all = self.scalar(setting, *kind, value)?.value;
-                Some(Value::Nodes { all: Some(all), nodes: Vec::new() })
+                Some(Value::Nodes {
+                    all: Some(all),
+                    nodes: Vec::new(),
+                })
             }
             (kind, _) => Some(Value::Scalar(self.scalar(setting, kind, value)?.value)),
         }
@@ -335,13 +422,25 @@ impl Reader<'_, '_> {
                 rows.push(self.section(setting.path, table, item.span()));
             } else {
                 let message = "each entry must be a table in braces".to_owned();
-                self.invalid(setting, &item.span(), Failure { message, hint: example(setting) });
+                self.invalid(
+                    setting,
+                    &item.span(),
+                    Failure {
+                        message,
+                        hint: example(setting),
+                    },
+                );
             }
         }
         rows
     }
 
-    fn by_node(&mut self, setting: &'static Setting, kind: Kind, table: &DeTable<'_>) -> ByNode<Scalar> {
+    fn by_node(
+        &mut self,
+        setting: &'static Setting,
+        kind: Kind,
+        table: &DeTable<'_>,
+    ) -> ByNode<Scalar> {
         let mut nodes = Vec::new();
         for (key, value) in table {
             match values::name(key.get_ref()) {
@@ -353,7 +452,15 @@ impl Reader<'_, '_> {
                 }
                 Ok(name) => {
                     let found = self.scalar(setting, kind, value);
-                    nodes.extend(found.map(|found| (At { value: name, span: key.span() }, found)));
+                    nodes.extend(found.map(|found| {
+                        (
+                            At {
+                                value: name,
+                                span: key.span(),
+                            },
+                            found,
+                        )
+                    }));
                 }
                 Err(failure) => self.invalid(setting, &key.span(), failure),
             }
@@ -368,7 +475,10 @@ impl Reader<'_, '_> {
         value: &Spanned<DeValue<'_>>,
     ) -> Option<At<Scalar>> {
         match values::scalar(kind, value.get_ref()).and_then(|scalar| self.count_ports(scalar)) {
-            Ok(scalar) => Some(At { value: scalar, span: value.span() }),
+            Ok(scalar) => Some(At {
+                value: scalar,
+                span: value.span(),
+            }),
             Err(failure) => {
                 let hint = failure.hint.or_else(|| example(setting));
                 self.invalid(setting, &value.span(), Failure { hint, ..failure });
@@ -383,9 +493,13 @@ impl Reader<'_, '_> {
         {
             self.range_ports += ports.addresses().len();
             if self.range_ports > MAX_RANGE_PORTS {
-                let message =
-                    format!("the ranges of this file have more than {MAX_RANGE_PORTS} ports together");
-                return Err(Failure::new(message, "use fewer ports: each needs a socket for each worker"));
+                let message = format!(
+                    "the ranges of this file have more than {MAX_RANGE_PORTS} ports together"
+                );
+                return Err(Failure::new(
+                    message,
+                    "use fewer ports: each needs a socket for each worker",
+                ));
             }
         }
         Ok(scalar)
@@ -401,27 +515,44 @@ impl Reader<'_, '_> {
         let option = format!("{path}.{}", key.get_ref());
         if let Some((_, instead)) = REMOVED.iter().find(|(removed, _)| *removed == option) {
             let message = format!("`{option}` was removed in 0.3.0, and has no effect");
-            return self.findings.lint(&key.span(), message, format!("delete the line: {instead}"));
+            return self
+                .findings
+                .lint(&key.span(), message, format!("delete the line: {instead}"));
         }
         let known = || Setting::accepted_in(path).map(Setting::key);
         let hint = match did_you_mean(key.get_ref(), known()) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => {
-                format!("known keys: {}", known().map(|k| format!("`{k}`")).collect::<Vec<_>>().join(", "))
+                format!(
+                    "known keys: {}",
+                    known()
+                        .map(|k| format!("`{k}`"))
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                )
             }
         };
-        let place = if path.is_empty() { String::new() } else { format!(" in `{path}`") };
-        self.findings.problem(&key.span(), format!("unknown key {}{place}", shown(key.get_ref())), hint);
+        let place = if path.is_empty() {
+            String::new()
+        } else {
+            format!(" in `{path}`")
+        };
+        self.findings.problem(
+            &key.span(),
+            format!("unknown key {}{place}", shown(key.get_ref())),
+            hint,
+        );
     }
 
     fn absent(&mut self, setting: &'static Setting, path: &str, section: &mut Section) {
         let value = match (setting.kind, setting.absent) {
             (Kind::Table, Absent::Required(_)) => {
-                let keys =
-                    Setting::below(setting.path).filter(|key| matches!(key.absent, Absent::Required(_)));
+                let keys = Setting::below(setting.path)
+                    .filter(|key| matches!(key.absent, Absent::Required(_)));
                 let keys: Vec<String> = keys.map(|key| format!("`{}`", key.key())).collect();
                 let hint = format!("add it, with {}", keys.join(" and "));
-                self.findings.absence(&section.span, format!("missing `[{}]`", setting.path), hint);
+                self.findings
+                    .absence(&section.span, format!("missing `[{}]`", setting.path), hint);
                 return;
             }
             (_, Absent::Commented(_)) => return,
@@ -431,19 +562,29 @@ impl Reader<'_, '_> {
             }
             (_, Absent::Required(_)) => {
                 let message = format!("missing `{}` in `{path}`", setting.key());
-                self.findings.add(report::Kind::Absence, &section.span, message, example(setting));
+                self.findings.add(
+                    report::Kind::Absence,
+                    &section.span,
+                    message,
+                    example(setting),
+                );
                 return;
             }
             (_, Absent::Optional(_)) => return,
-            (Kind::PerNode(_), Absent::Default(_)) => {
-                Value::Nodes { all: default_scalar(setting), nodes: Vec::new() }
-            }
+            (Kind::PerNode(_), Absent::Default(_)) => Value::Nodes {
+                all: default_scalar(setting),
+                nodes: Vec::new(),
+            },
             (_, Absent::Default(_)) => match default_scalar(setting) {
                 Some(scalar) => Value::Scalar(scalar),
                 None => return,
             },
         };
-        section.entries.push(Entry { setting, span: section.span.clone(), value });
+        section.entries.push(Entry {
+            setting,
+            span: section.span.clone(),
+            value,
+        });
     }
 }
 
@@ -452,7 +593,8 @@ fn parse_scalar(kind: Kind, text: &str) -> Option<Scalar> {
     values::scalar(kind, DeValue::parse(text).ok()?.get_ref()).ok()
 }
 
-/// The default of an option, for all nodes if it has a value per node. A test checks that every default can be read.
+/// The default of an option, for all nodes if it has a value per node. A test checks that every
+/// default can be read.
 pub(super) fn default_scalar(setting: &Setting) -> Option<Scalar> {
     match (setting.absent, setting.kind) {
         (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
@@ -465,7 +607,10 @@ fn example(setting: &Setting) -> Option<String> {
     match setting.kind {
         _ if sample.is_empty() => None,
         // The keys of this table are node names.
-        Kind::ByNode(_) => Some(format!("for example `{}`", sample.lines().next().unwrap_or_default())),
+        Kind::ByNode(_) => Some(format!(
+            "for example `{}`",
+            sample.lines().next().unwrap_or_default()
+        )),
         _ => Some(format!("for example `{} = {sample}`", setting.key())),
     }
 }
@@ -501,18 +646,30 @@ pub(super) mod tests {
             let has_shape = |name| std::any::type_name::<T>().contains(name) == (name == shape);
             let values = match kind {
                 Kind::Integer(least, most) => vec![Scalar::Whole(least), Scalar::Whole(most)],
-                Kind::Word(words, _) => words.iter().map(|word| Scalar::Text((*word).into())).collect(),
+                Kind::Word(words, _) => words
+                    .iter()
+                    .map(|word| Scalar::Text((*word).into()))
+                    .collect(),
                 _ => {
-                    let first = sample.split('"').nth(1).map_or(sample.into(), |text| format!("{text:?}"));
+                    let first = sample
+                        .split('"')
+                        .nth(1)
+                        .map_or(sample.into(), |text| format!("{text:?}"));
                     vec![parse_scalar(kind, &first).expect("the sample is valid")]
                 }
             };
             ["Vec<", "PerNode<"].into_iter().all(has_shape)
-                && values.iter().all(|value| T::Item::from_scalar(value).is_some())
+                && values
+                    .iter()
+                    .all(|value| T::Item::from_scalar(value).is_some())
         }
     }
 
     pub(crate) fn check_type<T: KeyType>(key: Key<T>) {
-        assert!(T::holds(key.setting.kind, &key.setting.sample()), "{}", key.setting.path);
+        assert!(
+            T::holds(key.setting.kind, &key.setting.sample()),
+            "{}",
+            key.setting.path
+        );
     }
 }

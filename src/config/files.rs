@@ -1,8 +1,9 @@
 //! Access to the files that the configuration names, safe for a process of root.
 //!
-//! The daemon's user may own a directory on the way to a secret or socket, and put a link there. So a path is resolved name by name,
-//! from descriptor to descriptor. Root follows only its own links in its own directories, such as `/var/run`. Other users follow all
-//! links, because they gain no rights by that.
+//! The daemon's user may own a directory on the way to a secret or socket, and put a link there. So
+//! a path is resolved name by name, from descriptor to descriptor. Root follows only its own links
+//! in its own directories, such as `/var/run`. Other users follow all links, because they gain no
+//! rights by that.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -13,8 +14,8 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, mkdirat, openat, readlinkat,
-    statat,
+    AtFlags, FileType, Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, mkdirat, openat,
+    readlinkat, statat,
 };
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -27,15 +28,20 @@ const FOLDER_MODE: u32 = 0o755;
 /// The ids of a user and a group.
 pub type Owner = (u32, u32);
 
-/// A file or directory, independent of later changes of its path. The descriptor gives no access to the content (`O_PATH`).
+/// A file or directory, independent of later changes of its path. The descriptor gives no access to
+/// the content (`O_PATH`).
 #[derive(Debug)]
 pub struct Handle(OwnedFd);
 
-/// Opens a regular file for reading, or a descriptor of this process such as `/dev/stdin`. Refuses a named pipe, which would block.
+/// Opens a regular file for reading, or a descriptor of this process such as `/dev/stdin`. Refuses
+/// a named pipe, which would block.
 pub fn open(path: &Path) -> io::Result<File> {
     let (file, is_descriptor) = resolve(path, |_, _| Err(Errno::NOENT.into()))?;
     if !is_descriptor && file.kind()? != FileType::RegularFile {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "it is not a regular file",
+        ));
     }
     File::open(file.path())
 }
@@ -52,7 +58,8 @@ impl Handle {
         Ok((Self::of(folder)?, name))
     }
 
-    /// Like [`folder_of`](Self::folder_of), but creates missing directories. If the last one is new, `owner` gets it.
+    /// Like [`folder_of`](Self::folder_of), but creates missing directories. If the last one is
+    /// new, `owner` gets it.
     pub fn create_folder_of(file: &Path, owner: Option<Owner>) -> io::Result<(Self, &OsStr)> {
         let (path, name) = split(file)?;
         let mut is_new = false;
@@ -72,7 +79,11 @@ impl Handle {
     /// The entry of this directory. Fails if it has another type, or is a link.
     pub fn entry(&self, name: &OsStr, kind: FileType) -> io::Result<Self> {
         let entry = self.any_entry(name)?;
-        if entry.kind()? == kind { Ok(entry) } else { Err(Errno::EXIST.into()) }
+        if entry.kind()? == kind {
+            Ok(entry)
+        } else {
+            Err(Errno::EXIST.into())
+        }
     }
 
     /// A path that leads to this very file while the handle exists.
@@ -82,7 +93,9 @@ impl Handle {
 
     /// Gives the file to `owner`, if there is one.
     pub fn set_owner(&self, owner: Option<Owner>) -> io::Result<()> {
-        owner.map_or(Ok(()), |(user, group)| chown(self.path(), Some(user), Some(group)))
+        owner.map_or(Ok(()), |(user, group)| {
+            chown(self.path(), Some(user), Some(group))
+        })
     }
 
     /// Sets the permission bits.
@@ -91,18 +104,28 @@ impl Handle {
     }
 
     fn at(path: &str) -> io::Result<Self> {
-        Ok(Self(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?))
+        Ok(Self(rustix::fs::open(
+            path,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?))
     }
 
     fn kind(&self) -> io::Result<FileType> {
         Ok(FileType::from_raw_mode(fstat(&self.0)?.st_mode))
     }
 
-    /// The entry itself, also if it is a symbolic link. For root, fails if it is a link that another user may have put there.
+    /// The entry itself, also if it is a symbolic link. For root, fails if it is a link that
+    /// another user may have put there.
     fn any_entry(&self, name: &OsStr) -> io::Result<Self> {
         // By name, so that the number of hard links includes this one.
         let named = statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let entry = openat(&self.0, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let entry = openat(
+            &self.0,
+            name,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         let (opened, folder) = (fstat(&entry)?, fstat(&self.0)?);
         let is_same = (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino);
         let is_planted = may_be_planted(&named, &folder) || !is_same && is_open_to_others(&folder);
@@ -136,26 +159,36 @@ fn is_other_user(user: u32) -> bool {
 
 /// Whether the user exists in this user namespace. In a rootless lab only root does.
 pub fn is_mapped(user: u32) -> bool {
-    let Ok(map) = fs::read_to_string("/proc/self/uid_map") else { return true };
+    let Ok(map) = fs::read_to_string("/proc/self/uid_map") else {
+        return true;
+    };
     map.lines().any(|line| {
-        let numbers: Vec<u64> = line.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        let numbers: Vec<u64> = line
+            .split_whitespace()
+            .filter_map(|number| number.parse().ok())
+            .collect();
         matches!(numbers[..], [first, _, count] if (first..first + count).contains(&user.into()))
     })
 }
 
 fn split(file: &Path) -> io::Result<(&Path, &OsStr)> {
-    file.parent().zip(file.file_name()).ok_or_else(|| Errno::ISDIR.into())
+    file.parent()
+        .zip(file.file_name())
+        .ok_or_else(|| Errno::ISDIR.into())
 }
 
-/// Follows `path`, and calls `create` with the directory and the name of each missing entry. The flag is true if the last step was
-/// a link in `/proc`.
+/// Follows `path`, and calls `create` with the directory and the name of each missing entry. The
+/// flag is true if the last step was a link in `/proc`.
 fn resolve(
     path: &Path,
     mut create: impl FnMut(&Handle, &OsStr) -> io::Result<Handle>,
 ) -> io::Result<(Handle, bool)> {
     let reversed = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
     let (mut names, mut links) = (reversed(path), 0);
-    let (mut current, mut is_descriptor) = (Handle::at(if path.is_absolute() { "/" } else { "." })?, false);
+    let (mut current, mut is_descriptor) = (
+        Handle::at(if path.is_absolute() { "/" } else { "." })?,
+        false,
+    );
     while let Some(name) = names.pop() {
         // The name `/` leads to the root from every directory.
         let entry = match current.any_entry(&name) {
@@ -167,12 +200,19 @@ fn resolve(
             current = entry;
         } else if fstatfs(&current.0)?.f_type == PROC_SUPER_MAGIC {
             // Only the kernel can follow these links.
-            current = Handle(openat(&current.0, &name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+            current = Handle(openat(
+                &current.0,
+                &name,
+                OFlags::PATH | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?);
             is_descriptor = true;
         } else if links < MOST_LINKS {
             links += 1;
             let target = readlinkat(&entry.0, "", Vec::new())?;
-            names.extend(reversed(Path::new(&OsString::from_vec(target.into_bytes()))));
+            names.extend(reversed(Path::new(&OsString::from_vec(
+                target.into_bytes(),
+            ))));
         } else {
             return Err(Errno::LOOP.into());
         }
@@ -193,7 +233,8 @@ mod tests {
 
     impl Tree {
         fn new(name: &str) -> Self {
-            let root = std::env::temp_dir().join(format!("chinthe-files-{name}-{}", std::process::id()));
+            let root =
+                std::env::temp_dir().join(format!("chinthe-files-{name}-{}", std::process::id()));
             fs::create_dir_all(root.join("private")).unwrap();
             fs::create_dir_all(root.join("theirs")).unwrap();
             fs::write(root.join("private/file"), "content").unwrap();
@@ -201,7 +242,9 @@ mod tests {
         }
 
         fn read(&self, path: &str) -> Result<String, io::ErrorKind> {
-            open(&self.0.join(path)).and_then(io::read_to_string).map_err(|error| error.kind())
+            open(&self.0.join(path))
+                .and_then(io::read_to_string)
+                .map_err(|error| error.kind())
         }
     }
 
@@ -215,14 +258,21 @@ mod tests {
     fn own_links_are_followed_and_a_loop_or_a_named_pipe_is_an_error() {
         let tree = Tree::new("own");
         symlink("private", tree.0.join("relative")).unwrap();
-        symlink(tree.0.join("relative/../private/file"), tree.0.join("absolute")).unwrap();
+        symlink(
+            tree.0.join("relative/../private/file"),
+            tree.0.join("absolute"),
+        )
+        .unwrap();
         symlink("loop", tree.0.join("loop")).unwrap();
         rustix::fs::mkfifoat(rustix::fs::CWD, tree.0.join("pipe"), Mode::RWXU).unwrap();
         assert_eq!(tree.read("relative/file").as_deref(), Ok("content"));
         assert_eq!(tree.read("absolute").as_deref(), Ok("content"));
         assert_eq!(tree.read("missing"), Err(io::ErrorKind::NotFound));
         assert_eq!(tree.read("pipe"), Err(io::ErrorKind::InvalidInput));
-        assert_eq!(open(&tree.0.join("loop")).unwrap_err().raw_os_error(), Some(libc::ELOOP));
+        assert_eq!(
+            open(&tree.0.join("loop")).unwrap_err().raw_os_error(),
+            Some(libc::ELOOP)
+        );
     }
 
     #[test]
@@ -246,7 +296,11 @@ mod tests {
         fs::hard_link(tree.0.join("private/file"), tree.0.join("theirs/hard")).unwrap();
         assert_eq!(tree.read("theirs/plain").as_deref(), Ok("plain"));
         for path in ["theirs/to_file", "theirs/to_folder/file", "theirs/hard"] {
-            assert_eq!(tree.read(path), Err(io::ErrorKind::PermissionDenied), "{path}");
+            assert_eq!(
+                tree.read(path),
+                Err(io::ErrorKind::PermissionDenied),
+                "{path}"
+            );
         }
         let socket = tree.0.join("theirs/to_folder/new/admin.sock");
         assert!(Handle::create_folder_of(&socket, Some((OTHER_USER, OTHER_USER))).is_err());

@@ -1,4 +1,5 @@
-//! Health checks: a service's `check` with the values that a backend replaces, or the same options in a `[[check]]`.
+//! Health checks: a service's `check` with the values that a backend replaces, or the same options
+//! in a `[[check]]`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -127,7 +128,8 @@ pub struct HttpCheck {
 /// The options of a check's encrypted connections
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsOptions {
-    /// The name of the server (SNI): empty for none, `None` for the host of the request or of the backend.
+    /// The name of the server (SNI): empty for none, `None` for the host of the request or of the
+    /// backend.
     pub server_name: Option<String>,
     /// The offered protocols.
     pub alpn: Vec<String>,
@@ -167,10 +169,23 @@ pub struct AgentCheck {
 /// Options that need one of these types. All others fit every type.
 const ONLY_FOR: &[(&Setting, &[CheckType])] = {
     use CheckType::{Agent, Exec, Http, Mysql, Postgres, Redis, Smtp, Tcp, Tls, TlsHello, Udp};
-    const NETWORK: &[CheckType] = &[Tcp, Udp, Http, Tls, TlsHello, Redis, Smtp, Mysql, Postgres, Agent];
+    const NETWORK: &[CheckType] = &[
+        Tcp, Udp, Http, Tls, TlsHello, Redis, Smtp, Mysql, Postgres, Agent,
+    ];
     const STREAM: &[CheckType] = &[Tls, Tcp, Http, TlsHello, Redis, Smtp, Mysql, Postgres];
-    const WITHOUT_AGENT: &[CheckType] =
-        &[Tcp, Udp, Http, Tls, TlsHello, Redis, Smtp, Mysql, Postgres, Exec, CheckType::None];
+    const WITHOUT_AGENT: &[CheckType] = &[
+        Tcp,
+        Udp,
+        Http,
+        Tls,
+        TlsHello,
+        Redis,
+        Smtp,
+        Mysql,
+        Postgres,
+        Exec,
+        CheckType::None,
+    ];
     &[
         (key::SERVICE_CHECK_METHOD.setting, &[Http]),
         (key::SERVICE_CHECK_PATH.setting, &[Http]),
@@ -180,7 +195,10 @@ const ONLY_FOR: &[(&Setting, &[CheckType])] = {
         (key::SERVICE_CHECK_DRAIN_STATUS.setting, &[Http]),
         (key::SERVICE_CHECK_BODY.setting, &[Http]),
         (key::SERVICE_CHECK_MAX_BYTES.setting, &[Http, Tcp]),
-        (key::SERVICE_CHECK_TLS.setting, &[Http, Tcp, TlsHello, Redis, Smtp, Mysql, Postgres]),
+        (
+            key::SERVICE_CHECK_TLS.setting,
+            &[Http, Tcp, TlsHello, Redis, Smtp, Mysql, Postgres],
+        ),
         (key::SERVICE_CHECK_SERVER_NAME.setting, STREAM),
         (key::SERVICE_CHECK_ALPN.setting, STREAM),
         (key::SERVICE_CHECK_CERTIFICATE_FILE.setting, STREAM),
@@ -200,18 +218,33 @@ const ONLY_FOR: &[(&Setting, &[CheckType])] = {
 
 /// Pairs of options that exclude each other.
 const CONFLICTS: [(&Setting, &Setting); 5] = [
-    (key::SERVICE_CHECK_REQUEST.setting, key::SERVICE_CHECK_METHOD.setting),
-    (key::SERVICE_CHECK_REQUEST.setting, key::SERVICE_CHECK_PATH.setting),
-    (key::SERVICE_CHECK_REQUEST.setting, key::SERVICE_CHECK_HOST.setting),
-    (key::SERVICE_CHECK_LOGIN.setting, key::SERVICE_CHECK_TLS.setting),
-    (key::SERVICE_CHECK_LOGIN.setting, key::SERVICE_CHECK_DATABASE.setting),
+    (
+        key::SERVICE_CHECK_REQUEST.setting,
+        key::SERVICE_CHECK_METHOD.setting,
+    ),
+    (
+        key::SERVICE_CHECK_REQUEST.setting,
+        key::SERVICE_CHECK_PATH.setting,
+    ),
+    (
+        key::SERVICE_CHECK_REQUEST.setting,
+        key::SERVICE_CHECK_HOST.setting,
+    ),
+    (
+        key::SERVICE_CHECK_LOGIN.setting,
+        key::SERVICE_CHECK_TLS.setting,
+    ),
+    (
+        key::SERVICE_CHECK_LOGIN.setting,
+        key::SERVICE_CHECK_DATABASE.setting,
+    ),
 ];
 
 /// Every `PostgreSQL` server has this user at first.
 const POSTGRES_USER: &str = "postgres";
 
-/// Reads the health check of a backend with its own `check`, or that of all other backends. A check that no backend uses can
-/// lack options.
+/// Reads the health check of a backend with its own `check`, or that of all other backends. A check
+/// that no backend uses can lack options.
 pub(super) fn of_backend(
     service: &Section,
     backend: Option<&Section>,
@@ -219,21 +252,36 @@ pub(super) fn of_backend(
     findings: &mut Findings<'_>,
 ) -> HealthCheck {
     let options = Options::new(service.section(key::SERVICE_CHECK), backend, is_used);
-    let timeout = service.section(key::SERVICE_TIMEOUT).get(key::SERVICE_TIMEOUT_CHECK);
+    let timeout = service
+        .section(key::SERVICE_TIMEOUT)
+        .get(key::SERVICE_TIMEOUT_CHECK);
     let interval = options.get(key::SERVICE_CHECK_INTERVAL);
     HealthCheck {
-        interval_down: options.get(key::SERVICE_CHECK_INTERVAL_DOWN).unwrap_or(interval),
-        interval_fast: options.get(key::SERVICE_CHECK_INTERVAL_FAST).unwrap_or(interval),
-        timeout: options.get(key::SERVICE_CHECK_TIMEOUT).or(timeout).unwrap_or(interval),
+        interval_down: options
+            .get(key::SERVICE_CHECK_INTERVAL_DOWN)
+            .unwrap_or(interval),
+        interval_fast: options
+            .get(key::SERVICE_CHECK_INTERVAL_FAST)
+            .unwrap_or(interval),
+        timeout: options
+            .get(key::SERVICE_CHECK_TIMEOUT)
+            .or(timeout)
+            .unwrap_or(interval),
         rise: options.get(key::SERVICE_CHECK_RISE),
         fall: options.get(key::SERVICE_CHECK_FALL),
-        slow_start: options.get(key::SERVICE_CHECK_SLOW_START).unwrap_or_default(),
+        slow_start: options
+            .get(key::SERVICE_CHECK_SLOW_START)
+            .unwrap_or_default(),
         ..without_times(&options, interval, findings)
     }
 }
 
 /// Reads a `[[check]]` that asks a server.
-pub(super) fn of_server(section: &Section, interval: Duration, findings: &mut Findings<'_>) -> HealthCheck {
+pub(super) fn of_server(
+    section: &Section,
+    interval: Duration,
+    findings: &mut Findings<'_>,
+) -> HealthCheck {
     let options = Options::new(section, None, true);
     let mut check = without_times(&options, interval, findings);
     match options.kind {
@@ -248,10 +296,17 @@ pub(super) fn of_server(section: &Section, interval: Duration, findings: &mut Fi
     check
 }
 
-fn without_times(options: &Options<'_>, interval: Duration, findings: &mut Findings<'_>) -> HealthCheck {
+fn without_times(
+    options: &Options<'_>,
+    interval: Duration,
+    findings: &mut Findings<'_>,
+) -> HealthCheck {
     options.report_unused(findings);
     let (address, port) = target(options, findings);
-    let (header, kind) = (options.get(key::SERVICE_CHECK_SEND_PROXY), kind(options, findings));
+    let (header, kind) = (
+        options.get(key::SERVICE_CHECK_SEND_PROXY),
+        kind(options, findings),
+    );
     // An agent has the port for itself.
     let (port, agent_port) = if options.kind == CheckType::Agent {
         (None, port)
@@ -297,8 +352,17 @@ struct Options<'s> {
 impl<'s> Options<'s> {
     fn new(service: &'s Section, backend: Option<&'s Section>, is_used: bool) -> Self {
         let own = backend.unwrap_or(service);
-        let typed = if own.has(key::SERVICE_CHECK_TYPE) { own } else { service };
-        Self { service, own, kind: typed.get(key::SERVICE_CHECK_TYPE), is_used }
+        let typed = if own.has(key::SERVICE_CHECK_TYPE) {
+            own
+        } else {
+            service
+        };
+        Self {
+            service,
+            own,
+            kind: typed.get(key::SERVICE_CHECK_TYPE),
+            is_used,
+        }
     }
 
     /// The table whose value of `key` applies.
@@ -306,7 +370,11 @@ impl<'s> Options<'s> {
         // A backend with another type doesn't get the options of the service's type.
         let has_other_type = self.kind != self.service.get(key::SERVICE_CHECK_TYPE);
         let is_withheld = has_other_type && ONLY_FOR.iter().any(|(only, _)| *only == key);
-        if is_withheld || self.own.mentions(key) { self.own } else { self.service }
+        if is_withheld || self.own.mentions(key) {
+            self.own
+        } else {
+            self.service
+        }
     }
 
     fn get<T: FromValue>(&self, key: Key<T>) -> T {
@@ -322,8 +390,17 @@ impl<'s> Options<'s> {
     }
 
     /// Reports those of `keys` that this table sets. They have no effect, for this `reason`.
-    fn report_any(&self, keys: &[&'static Setting], reason: &str, hint: &str, findings: &mut Findings<'_>) {
-        for &key in keys.iter().filter(|key| self.is_used && self.own.mentions(**key)) {
+    fn report_any(
+        &self,
+        keys: &[&'static Setting],
+        reason: &str,
+        hint: &str,
+        findings: &mut Findings<'_>,
+    ) {
+        for &key in keys
+            .iter()
+            .filter(|key| self.is_used && self.own.mentions(**key))
+        {
             findings.problem(&self.own.span_of(key), format!("`{key}` {reason}"), hint);
         }
     }
@@ -337,12 +414,19 @@ impl<'s> Options<'s> {
         for (one, other) in CONFLICTS {
             if self.mentions(one) && self.mentions(other) {
                 let message = format!("`{one}` and `{other}` exclude each other");
-                findings.problem(&self.source(other).span_of(other), message, "remove one of them");
+                findings.problem(
+                    &self.source(other).span_of(other),
+                    message,
+                    "remove one of them",
+                );
             }
         }
         for &(key, types) in ONLY_FOR {
             if self.own.mentions(key) && !types.contains(&self.kind) {
-                let message = format!("`{key}` has no meaning for a check of type `{}`", self.kind.word());
+                let message = format!(
+                    "`{key}` has no meaning for a check of type `{}`",
+                    self.kind.word()
+                );
                 let hint = format!("remove it, or use `type = \"{}\"`", types[0].word());
                 findings.problem(&self.own.span_of(key), message, hint);
             }
@@ -353,7 +437,11 @@ impl<'s> Options<'s> {
     fn report_missing(&self, key: &'static Setting, example: &str, findings: &mut Findings<'_>) {
         if self.is_used && !self.mentions(key) {
             let message = format!("a check of type `{}` needs `{key}`", self.kind.word());
-            findings.absence(&self.own.span, message, format!("for example `{key} = {example}`"));
+            findings.absence(
+                &self.own.span,
+                message,
+                format!("for example `{key} = {example}`"),
+            );
         }
     }
 }
@@ -361,12 +449,20 @@ impl<'s> Options<'s> {
 fn target(options: &Options<'_>, findings: &mut Findings<'_>) -> (Option<IpAddr>, Option<u16>) {
     let port = options.get(key::SERVICE_CHECK_PORT);
     match options.get_at(key::SERVICE_CHECK_ADDRESS) {
-        Some(At { value: Endpoint::Address(address), .. }) => {
-            (Some(address.ip()), port.or(Some(address.port()).filter(|port| *port != 0)))
-        }
+        Some(At {
+            value: Endpoint::Address(address),
+            ..
+        }) => (
+            Some(address.ip()),
+            port.or(Some(address.port()).filter(|port| *port != 0)),
+        ),
         Some(At { value, span }) => {
             let message = format!("`address`: {} is no IP address", shown(&value.host()));
-            findings.problem(&span, message, "write it like \"127.0.0.1\" or \"127.0.0.1:8008\"");
+            findings.problem(
+                &span,
+                message,
+                "write it like \"127.0.0.1\" or \"127.0.0.1:8008\"",
+            );
             (None, port)
         }
         None => (None, port),
@@ -377,26 +473,38 @@ fn kind(options: &Options<'_>, findings: &mut Findings<'_>) -> HealthCheckKind {
     let tls = options.get(key::SERVICE_CHECK_TLS).unwrap_or(false);
     let talk = |protocol| HealthCheckKind::Talk { tls, protocol };
     let is_udp = options.kind == CheckType::Udp;
-    let steps = steps::steps(options.source(key::SERVICE_CHECK_STEPS.setting), is_udp, findings);
-    let has_header =
-        matches!(options.get(key::SERVICE_CHECK_SEND_PROXY), Some(CheckHeader::V1 | CheckHeader::V2));
+    let steps = steps::steps(
+        options.source(key::SERVICE_CHECK_STEPS.setting),
+        is_udp,
+        findings,
+    );
+    let has_header = matches!(
+        options.get(key::SERVICE_CHECK_SEND_PROXY),
+        Some(CheckHeader::V1 | CheckHeader::V2)
+    );
     let user = login_name(options, key::SERVICE_CHECK_USER, findings);
     let database = login_name(options, key::SERVICE_CHECK_DATABASE, findings);
     match options.kind {
         CheckType::Tcp if steps.is_empty() && !tls && !has_header => HealthCheckKind::Connect,
         CheckType::Tcp => talk(Protocol::Steps(steps)),
         CheckType::Http => talk(Protocol::Http(http(options, steps, findings))),
-        CheckType::Tls => HealthCheckKind::Talk { tls: true, protocol: Protocol::Steps(Vec::new()) },
+        CheckType::Tls => HealthCheckKind::Talk {
+            tls: true,
+            protocol: Protocol::Steps(Vec::new()),
+        },
         CheckType::TlsHello => talk(Protocol::TlsHello),
         CheckType::Udp => HealthCheckKind::Udp(steps),
         CheckType::Redis => talk(Protocol::Redis),
         CheckType::Smtp => talk(Protocol::Smtp),
-        CheckType::Mysql => {
-            talk(Protocol::Mysql { user, database, login: options.get(key::SERVICE_CHECK_LOGIN) })
-        }
-        CheckType::Postgres => {
-            talk(Protocol::Postgres { user: user.unwrap_or_else(|| POSTGRES_USER.to_owned()), database })
-        }
+        CheckType::Mysql => talk(Protocol::Mysql {
+            user,
+            database,
+            login: options.get(key::SERVICE_CHECK_LOGIN),
+        }),
+        CheckType::Postgres => talk(Protocol::Postgres {
+            user: user.unwrap_or_else(|| POSTGRES_USER.to_owned()),
+            database,
+        }),
         CheckType::Exec => {
             options.report_missing(
                 key::SERVICE_CHECK_COMMAND.setting,
@@ -410,27 +518,55 @@ fn kind(options: &Options<'_>, findings: &mut Findings<'_>) -> HealthCheckKind {
     }
 }
 
-fn tls_options(options: &Options<'_>, kind: &HealthCheckKind, findings: &mut Findings<'_>) -> TlsOptions {
+fn tls_options(
+    options: &Options<'_>,
+    kind: &HealthCheckKind,
+    findings: &mut Findings<'_>,
+) -> TlsOptions {
     /// Names in DNS and in ALPN have their length in one byte.
     const LONGEST: usize = 253;
     let (name_key, alpn_key) = (key::SERVICE_CHECK_SERVER_NAME, key::SERVICE_CHECK_ALPN);
-    let (chain_key, key_key) = (key::SERVICE_CHECK_CERTIFICATE_FILE, key::SERVICE_CHECK_KEY_FILE);
+    let (chain_key, key_key) = (
+        key::SERVICE_CHECK_CERTIFICATE_FILE,
+        key::SERVICE_CHECK_KEY_FILE,
+    );
     let is_encrypted = match kind {
         HealthCheckKind::Talk { tls: true, .. } => true,
         HealthCheckKind::Talk {
             protocol: Protocol::Steps(steps) | Protocol::Http(HttpCheck { steps, .. }),
             ..
-        } => steps.iter().any(|step| matches!(step, Step::Connect { tls: true, .. })),
+        } => steps
+            .iter()
+            .any(|step| matches!(step, Step::Connect { tls: true, .. })),
         _ => false,
     };
     if !is_encrypted {
-        let keys = [name_key.setting, alpn_key.setting, chain_key.setting, key_key.setting];
-        options.report_any(&keys, "has no meaning without TLS", "remove it, or add `tls = true`", findings);
+        let keys = [
+            name_key.setting,
+            alpn_key.setting,
+            chain_key.setting,
+            key_key.setting,
+        ];
+        options.report_any(
+            &keys,
+            "has no meaning without TLS",
+            "remove it, or add `tls = true`",
+            findings,
+        );
         return TlsOptions::default();
     }
-    let (name, alpn, chain) = (options.get(name_key), options.get(alpn_key), options.get(chain_key));
+    let (name, alpn, chain) = (
+        options.get(name_key),
+        options.get(alpn_key),
+        options.get(chain_key),
+    );
     if !options.mentions(chain_key.setting) {
-        options.report_any(&[key_key.setting], "needs `certificate_file`", "add it", findings);
+        options.report_any(
+            &[key_key.setting],
+            "needs `certificate_file`",
+            "add it",
+            findings,
+        );
     }
     if name.as_ref().is_some_and(|name| {
         name.len() > LONGEST
@@ -468,11 +604,20 @@ fn agent(
     interval: Duration,
     findings: &mut Findings<'_>,
 ) -> Option<AgentCheck> {
-    let (address, send, own_interval) =
-        (key::SERVICE_CHECK_AGENT_ADDRESS, key::SERVICE_CHECK_AGENT_SEND, key::SERVICE_CHECK_AGENT_INTERVAL);
-    if options.kind != CheckType::Agent && !options.mentions(key::SERVICE_CHECK_AGENT_PORT.setting) {
+    let (address, send, own_interval) = (
+        key::SERVICE_CHECK_AGENT_ADDRESS,
+        key::SERVICE_CHECK_AGENT_SEND,
+        key::SERVICE_CHECK_AGENT_INTERVAL,
+    );
+    if options.kind != CheckType::Agent && !options.mentions(key::SERVICE_CHECK_AGENT_PORT.setting)
+    {
         let keys = [address.setting, send.setting, own_interval.setting];
-        options.report_any(&keys, "needs `agent_port`", "for example `agent_port = 8009`", findings);
+        options.report_any(
+            &keys,
+            "needs `agent_port`",
+            "for example `agent_port = 8009`",
+            findings,
+        );
     }
     Some(AgentCheck {
         address: options.get(address),
@@ -486,11 +631,19 @@ fn http(options: &Options<'_>, further: Vec<Step>, findings: &mut Findings<'_>) 
     /// Characters that have to be written as `%` and two digits (RFC 3986).
     const NOT_IN_PATH: &str = "\"#<>\\^`{|}";
     let mut word = |key: Key<Option<String>>, default: &str, is_allowed: fn(char) -> bool| {
-        let Some(at) = options.get_at(key) else { return default.to_owned() };
+        let Some(at) = options.get_at(key) else {
+            return default.to_owned();
+        };
         let key = key.setting;
-        if let Some(character) = at.value.chars().find(|c| !c.is_ascii_graphic() || !is_allowed(*c)) {
-            let message =
-                format!("`{key}`: {} has a character that HTTP doesn't allow here", shown(&at.value));
+        if let Some(character) = at
+            .value
+            .chars()
+            .find(|c| !c.is_ascii_graphic() || !is_allowed(*c))
+        {
+            let message = format!(
+                "`{key}`: {} has a character that HTTP doesn't allow here",
+                shown(&at.value)
+            );
             let hint = match character {
                 ' '..='~' if key == key::SERVICE_CHECK_PATH.setting => {
                     format!("write %{:02X} instead of `{character}`", character as u32)
@@ -502,21 +655,29 @@ fn http(options: &Options<'_>, further: Vec<Step>, findings: &mut Findings<'_>) 
         }
         at.value
     };
-    let method = word(key::SERVICE_CHECK_METHOD, "GET", |c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let method = word(key::SERVICE_CHECK_METHOD, "GET", |c| {
+        c.is_ascii_alphanumeric() || "-_".contains(c)
+    });
     let path = word(key::SERVICE_CHECK_PATH, "/", |c| !NOT_IN_PATH.contains(c));
     let host = word(key::SERVICE_CHECK_HOST, "", |_| true);
     if !path.starts_with('/') && path != "*" {
-        let span = options.get_at(key::SERVICE_CHECK_PATH).map(|at| at.span).unwrap_or_default();
+        let span = options
+            .get_at(key::SERVICE_CHECK_PATH)
+            .map(|at| at.span)
+            .unwrap_or_default();
         findings.problem(
             &span,
             format!("`path`: {} has no slash at its start", shown(&path)),
             format!("write \"/{path}\""),
         );
     }
-    let status =
-        options.get_at(key::SERVICE_CHECK_STATUS).map(|codes| steps::status(&codes, "status", findings));
-    let body = steps::pattern(options.get_at(key::SERVICE_CHECK_BODY), "body", findings).map(Expected::Body);
-    let expected = std::iter::once(status.unwrap_or_else(|| Expected::Status(vec![200..=399]))).chain(body);
+    let status = options
+        .get_at(key::SERVICE_CHECK_STATUS)
+        .map(|codes| steps::status(&codes, "status", findings));
+    let body = steps::pattern(options.get_at(key::SERVICE_CHECK_BODY), "body", findings)
+        .map(Expected::Body);
+    let expected =
+        std::iter::once(status.unwrap_or_else(|| Expected::Status(vec![200..=399]))).chain(body);
     HttpCheck {
         method,
         path,
@@ -538,7 +699,11 @@ fn login_name(
     // The protocols end the name with a zero byte.
     if at.value.len() > LONGEST || at.value.contains('\0') {
         let message = format!("`{key}`: {} can't be the name of a {key}", shown(&at.value));
-        findings.problem(&at.span, message, format!("use at most {LONGEST} visible characters"));
+        findings.problem(
+            &at.span,
+            message,
+            format!("use at most {LONGEST} visible characters"),
+        );
     }
     Some(at.value)
 }
@@ -556,7 +721,11 @@ mod tests {
              [[service.backend]]\nname = 'b2'\naddress = '192.0.2.2:80'\n{backend}\n"
         );
         let (config, _) = parse(&text, "F").map_err(|problems| problems.to_string())?;
-        Ok(config.services[0].backends.iter().map(|backend| backend.check.clone()).collect())
+        Ok(config.services[0]
+            .backends
+            .iter()
+            .map(|backend| backend.check.clone())
+            .collect())
     }
 
     #[test]
@@ -565,50 +734,111 @@ mod tests {
             "check = { type = 'http', path = '/a', interval = '1s', fall = 5 }",
             "check = { port = 8008, fall = 3 }",
         );
-        let [common, own] = &checks.unwrap()[..] else { panic!("two backends") };
-        assert_eq!((common.port, common.fall, common.timeout), (None, 5, Duration::from_secs(1)));
-        assert_eq!((own.port, own.fall, &own.kind), (Some(8008), 3, &common.kind));
+        let [common, own] = &checks.unwrap()[..] else {
+            panic!("two backends")
+        };
+        assert_eq!(
+            (common.port, common.fall, common.timeout),
+            (None, 5, Duration::from_secs(1))
+        );
+        assert_eq!(
+            (own.port, own.fall, &own.kind),
+            (Some(8008), 3, &common.kind)
+        );
     }
 
     #[test]
     fn a_backend_with_another_type_does_not_get_the_options_of_the_service_s_type() {
-        let checks =
-            checks("check = { type = 'http', path = '/a', port = 81, rise = 7 }", "check = { type = 'tcp' }");
+        let checks = checks(
+            "check = { type = 'http', path = '/a', port = 81, rise = 7 }",
+            "check = { type = 'tcp' }",
+        );
         let own = &checks.unwrap()[1];
-        assert_eq!((&own.kind, own.port, own.rise), (&HealthCheckKind::Connect, None, 7));
+        assert_eq!(
+            (&own.kind, own.port, own.rise),
+            (&HealthCheckKind::Connect, None, 7)
+        );
     }
 
     #[test]
     fn the_service_has_the_timeout_of_checks_without_their_own() {
-        let checks =
-            checks("timeout = { check = '7s' }\nkeepalive = 'off'", "check = { timeout = '1s' }").unwrap();
-        assert_eq!([checks[0].timeout, checks[1].timeout], [7, 1].map(Duration::from_secs));
+        let checks = checks(
+            "timeout = { check = '7s' }\nkeepalive = 'off'",
+            "check = { timeout = '1s' }",
+        )
+        .unwrap();
+        assert_eq!(
+            [checks[0].timeout, checks[1].timeout],
+            [7, 1].map(Duration::from_secs)
+        );
     }
 
     #[test]
     fn mistakes_of_a_check_are_explained() {
         for (check, expected) in [
-            ("path = '/a'", "`path` has no meaning for a check of type `tcp`"),
-            ("type = 'http', path = 'a'", "`path`: `a` has no slash at its start"),
+            (
+                "path = '/a'",
+                "`path` has no meaning for a check of type `tcp`",
+            ),
+            (
+                "type = 'http', path = 'a'",
+                "`path`: `a` has no slash at its start",
+            ),
             ("type = 'http', path = '/a b'", "write %20 instead of ` `"),
             ("type = 'http', path = '/#a'", "write %23 instead of `#`"),
             ("type = 'http', method = 'GET /'", "remove ` `"),
-            ("type = 'http', status = '2xx'", "`status`: `2xx` is no list of status codes"),
-            ("type = 'http', status = '300-200'", "is no list of status codes"),
-            ("type = 'http', body = '('", "`body`: `(` is no regular expression: unclosed group"),
-            ("type = 'http', host = \"a\\r\\nb\"", "has a character that HTTP doesn't allow here"),
+            (
+                "type = 'http', status = '2xx'",
+                "`status`: `2xx` is no list of status codes",
+            ),
+            (
+                "type = 'http', status = '300-200'",
+                "is no list of status codes",
+            ),
+            (
+                "type = 'http', body = '('",
+                "`body`: `(` is no regular expression: unclosed group",
+            ),
+            (
+                "type = 'http', host = \"a\\r\\nb\"",
+                "has a character that HTTP doesn't allow here",
+            ),
             ("type = 'exec'", "a check of type `exec` needs `command`"),
             ("type = 'agent'", "a check of type `agent` needs `port`"),
-            ("steps = [{ send = 'a', expect = 'b' }]", "an entry needs exactly one key"),
-            ("steps = [{ send = 'a', negate = true }]", "no option of another action"),
-            ("type = 'udp', steps = [{ connect = 53 }]", "an entry needs exactly one key"),
-            ("type = 'http', server_name = 'a'", "`server_name` has no meaning without TLS"),
-            ("type = 'tls', key_file = '/k'", "`key_file` needs `certificate_file`"),
+            (
+                "steps = [{ send = 'a', expect = 'b' }]",
+                "an entry needs exactly one key",
+            ),
+            (
+                "steps = [{ send = 'a', negate = true }]",
+                "no option of another action",
+            ),
+            (
+                "type = 'udp', steps = [{ connect = 53 }]",
+                "an entry needs exactly one key",
+            ),
+            (
+                "type = 'http', server_name = 'a'",
+                "`server_name` has no meaning without TLS",
+            ),
+            (
+                "type = 'tls', key_file = '/k'",
+                "`key_file` needs `certificate_file`",
+            ),
             ("agent_send = 'a'", "`agent_send` needs `agent_port`"),
-            ("type = 'http', request = 'a', path = '/'", "`request` and `path` exclude each other"),
-            ("type = 'mysql', login = 'none', tls = true", "`login` and `tls` exclude each other"),
+            (
+                "type = 'http', request = 'a', path = '/'",
+                "`request` and `path` exclude each other",
+            ),
+            (
+                "type = 'mysql', login = 'none', tls = true",
+                "`login` and `tls` exclude each other",
+            ),
             ("address = 'db.example'", "is no IP address"),
-            ("steps = [{ send_hex = '0' }]", "`send_hex`: `0` is not hexadecimal"),
+            (
+                "steps = [{ send_hex = '0' }]",
+                "`send_hex`: `0` is not hexadecimal",
+            ),
         ] {
             let report = checks(&format!("check = {{ {check} }}"), "").unwrap_err();
             assert!(report.contains(expected), "{check}:\n{report}");
@@ -618,11 +848,22 @@ mod tests {
 
     #[test]
     fn steps_are_text_or_bytes() {
-        let checks =
-            checks("check = { steps = [{ expect = '^220 ' }, { send_hex = '0D 0a' }] }", "").unwrap();
-        let steps =
-            vec![Expected::Bytes(Pattern::new("^220 ").unwrap()).into(), Step::Send(b"\r\n".to_vec())];
-        assert_eq!(checks[0].kind, HealthCheckKind::Talk { tls: false, protocol: Protocol::Steps(steps) });
+        let checks = checks(
+            "check = { steps = [{ expect = '^220 ' }, { send_hex = '0D 0a' }] }",
+            "",
+        )
+        .unwrap();
+        let steps = vec![
+            Expected::Bytes(Pattern::new("^220 ").unwrap()).into(),
+            Step::Send(b"\r\n".to_vec()),
+        ];
+        assert_eq!(
+            checks[0].kind,
+            HealthCheckKind::Talk {
+                tls: false,
+                protocol: Protocol::Steps(steps)
+            }
+        );
     }
 
     #[test]

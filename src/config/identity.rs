@@ -19,16 +19,19 @@ pub struct Identity {
     pub address: IpAddr,
 }
 
-/// The questions to the host. By default the host that runs this program answers them; tests replace the answers.
+/// The questions to the host. By default the host that runs this program answers them; tests
+/// replace the answers.
 pub trait Host {
     /// Whether the address belongs to this host.
     fn is_local(&self, address: IpAddr) -> bool {
-        // Binding alone would be no proof: with net.ipv4.ip_nonlocal_bind, which is common on HAProxy hosts, every address
-        // can be bound.
+        // Binding alone would be no proof: with net.ipv4.ip_nonlocal_bind, which is common on
+        // HAProxy hosts, every address can be bound.
         let target = SocketAddr::new(address, PEER_PORT);
         match address {
             // The kernel connects a socket only if its source is an address of this host.
-            IpAddr::V4(_) => UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(target)).is_ok(),
+            IpAddr::V4(_) => UdpSocket::bind((address, 0))
+                .and_then(|socket| socket.connect(target))
+                .is_ok(),
             // Packets to a local address have that address as their source.
             IpAddr::V6(_) => self.source_towards(target) == Some(address),
         }
@@ -36,7 +39,10 @@ pub trait Host {
 
     /// The addresses of a host name; empty if it doesn't resolve.
     fn resolve(&self, host: &str) -> Vec<IpAddr> {
-        (host, 0).to_socket_addrs().map(|found| found.map(|at| at.ip()).collect()).unwrap_or_default()
+        (host, 0)
+            .to_socket_addrs()
+            .map(|found| found.map(|at| at.ip()).collect())
+            .unwrap_or_default()
     }
 
     /// The source address for packets to `address`. Sends nothing.
@@ -48,12 +54,19 @@ pub trait Host {
         let socket = UdpSocket::bind((any, 0)).ok()?;
         // Connecting a datagram socket only looks up the route.
         socket.connect(address).ok()?;
-        socket.local_addr().ok().map(|at| at.ip()).filter(|ip| !ip.is_unspecified())
+        socket
+            .local_addr()
+            .ok()
+            .map(|at| at.ip())
+            .filter(|ip| !ip.is_unspecified())
     }
 
     /// The hostname.
     fn hostname(&self) -> String {
-        rustix::system::uname().nodename().to_string_lossy().into_owned()
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
     }
 }
 
@@ -65,12 +78,18 @@ impl Host for ThisHost {}
 
 /// Determines the identity of this node.
 ///
-/// The name is `chosen` (from `--node`), else the entry of `[cluster.nodes]` with a local address, else the hostname. The
-/// address is that entry's, else a local seed, else the source address for packets to a seed, else the source address for
-/// packets to a virtual IP. A virtual IP that was left on this host is never the node's own address, and neither is the loopback
-/// address of a seed's name. A node that knows no others can do without an address, and so can one without virtual IPs that has only
-/// their names: then it is the loopback address. [`address_for_seeds`] corrects the choice when names resolve later.
-pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Result<Identity, Failure> {
+/// The name is `chosen` (from `--node`), else the entry of `[cluster.nodes]` with a local address,
+/// else the hostname. The address is that entry's, else a local seed, else the source address for
+/// packets to a seed, else the source address for packets to a virtual IP. A virtual IP that was
+/// left on this host is never the node's own address, and neither is the loopback address of a
+/// seed's name. A node that knows no others can do without an address, and so can one without
+/// virtual IPs that has only their names: then it is the loopback address. [`address_for_seeds`]
+/// corrects the choice when names resolve later.
+pub fn identify(
+    config: &Config,
+    chosen: Option<&str>,
+    host: &impl Host,
+) -> Result<Identity, Failure> {
     let name = match chosen {
         Some(name) if is_name(name) => name.to_owned(),
         Some(name) => {
@@ -91,8 +110,8 @@ pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Resu
     Ok(Identity { name, address })
 }
 
-/// The address that a running node would choose at a start, now that `resolve` has the addresses of the seeds' names. `None` if
-/// `[cluster.nodes]` has its address, or if the host has none.
+/// The address that a running node would choose at a start, now that `resolve` has the addresses of
+/// the seeds' names. `None` if `[cluster.nodes]` has its address, or if the host has none.
 pub fn address_for_seeds(
     config: &Config,
     node: &Identity,
@@ -100,33 +119,54 @@ pub fn address_for_seeds(
     host: &impl Host,
 ) -> Option<IpAddr> {
     let address = own_address(config, &node.name, &seed_addresses(config, resolve), host);
-    address.filter(|address| !address.is_loopback() && !config.cluster.nodes.contains_key(&node.name))
+    address
+        .filter(|address| !address.is_loopback() && !config.cluster.nodes.contains_key(&node.name))
 }
 
-/// The name that `[cluster.nodes]` has for a running node that is not in it: its address has arrived after the start.
+/// The name that `[cluster.nodes]` has for a running node that is not in it: its address has
+/// arrived after the start.
 pub fn late_name(config: &Config, node: &Identity, host: &impl Host) -> Option<String> {
     let is_configured = |name: &String| config.cluster.nodes.contains_key(name);
-    own_name(config, host).ok().filter(|name| is_configured(name) && !is_configured(&node.name))
+    own_name(config, host)
+        .ok()
+        .filter(|name| is_configured(name) && !is_configured(&node.name))
 }
 
-/// The address that a running node should use after the addresses of its host have changed: the configured one, else the
-/// present one, if the host has them, else another one. `None` if the host has none. Resolves no names, because that takes
-/// time.
+/// The address that a running node should use after the addresses of its host have changed: the
+/// configured one, else the present one, if the host has them, else another one. `None` if the host
+/// has none. Resolves no names, because that takes time.
 pub fn current_address(config: &Config, node: &Identity, host: &impl Host) -> Option<IpAddr> {
     let expected = [configured_address(config, node), node.address];
-    expected.into_iter().find(|address| host.is_local(*address)).or_else(|| {
-        let other = own_address(config, &node.name, &seed_addresses(config, |_| Vec::new()), host);
-        other.filter(|address| !address.is_loopback())
-    })
+    expected
+        .into_iter()
+        .find(|address| host.is_local(*address))
+        .or_else(|| {
+            let other = own_address(
+                config,
+                &node.name,
+                &seed_addresses(config, |_| Vec::new()),
+                host,
+            );
+            other.filter(|address| !address.is_loopback())
+        })
 }
 
 /// The address that a node should have: from `[cluster.nodes]`, else the one that it uses.
 pub fn configured_address(config: &Config, node: &Identity) -> IpAddr {
-    config.cluster.nodes.get(&node.name).copied().unwrap_or(node.address)
+    config
+        .cluster
+        .nodes
+        .get(&node.name)
+        .copied()
+        .unwrap_or(node.address)
 }
 
 fn own_name(config: &Config, host: &impl Host) -> Result<String, Failure> {
-    let local = config.cluster.nodes.iter().filter(|(_, address)| host.is_local(**address));
+    let local = config
+        .cluster
+        .nodes
+        .iter()
+        .filter(|(_, address)| host.is_local(**address));
     let mut names: Vec<String> = local.map(|(name, _)| name.clone()).collect();
     match names.len() {
         0 => {
@@ -135,11 +175,17 @@ fn own_name(config: &Config, host: &impl Host) -> Result<String, Failure> {
                 return Ok(name);
             }
             let message = format!("the hostname `{name}` is not a valid node name");
-            Err(Failure::new(message, format!("use --node NAME, with {NAME_CHARACTERS}")))
+            Err(Failure::new(
+                message,
+                format!("use --node NAME, with {NAME_CHARACTERS}"),
+            ))
         }
         1 => Ok(names.remove(0)),
         _ => Err(Failure::new(
-            format!("several entries of [cluster.nodes] are addresses of this host: {}", names.join(", ")),
+            format!(
+                "several entries of [cluster.nodes] are addresses of this host: {}",
+                names.join(", ")
+            ),
             format!("choose one: --node {}", names[0]),
         )),
     }
@@ -155,36 +201,62 @@ fn no_address() -> Failure {
 
 fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) -> Option<IpAddr> {
     // The address owner has the priority 255: RFC 9568 section 5.2.4.
-    let vips = config.vips.iter().filter(|vip| vip.priority.on(name) != Some(&255));
-    let vips: Vec<IpAddr> = vips.flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
+    let vips = config
+        .vips
+        .iter()
+        .filter(|vip| vip.priority.on(name) != Some(&255));
+    let vips: Vec<IpAddr> = vips
+        .flat_map(|vip| &vip.addresses)
+        .map(|address| address.ip)
+        .collect();
     let is_own = |address: &IpAddr| !vips.contains(address);
-    let source_towards = |ip| host.source_towards(SocketAddr::new(ip, PEER_PORT)).filter(is_own);
+    let source_towards = |ip| {
+        host.source_towards(SocketAddr::new(ip, PEER_PORT))
+            .filter(is_own)
+    };
 
-    let local_seed = seeds.iter().copied().find(|seed| is_own(seed) && host.is_local(*seed));
+    let local_seed = seeds
+        .iter()
+        .copied()
+        .find(|seed| is_own(seed) && host.is_local(*seed));
     let is_alone = config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     let has_only_names =
         seeds.is_empty() && !config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
-    // A node with virtual IPs waits for its network: it would take them without contact to the others.
+    // A node with virtual IPs waits for its network: it would take them without contact to the
+    // others.
     let can_start_anyway = has_only_names
         && (config.vips.is_empty() || config.cluster.witness.iter().any(|witness| witness == name));
     local_seed
         .or_else(|| seeds.iter().chain(&vips).find_map(|ip| source_towards(*ip)))
-        .or_else(|| vips.iter().flat_map(|vip| neighbours(*vip)).find_map(source_towards))
+        .or_else(|| {
+            vips.iter()
+                .flat_map(|vip| neighbours(*vip))
+                .find_map(source_towards)
+        })
         .or_else(|| source_towards(OTHER_NETWORK.into()).filter(|_| can_start_anyway))
         .or_else(|| (is_alone || can_start_anyway).then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
-/// Addresses beside a VIP. They have the route to its network also while the VIP itself is still on this host.
+/// Addresses beside a VIP. They have the route to its network also while the VIP itself is still on
+/// this host.
 fn neighbours(vip: IpAddr) -> Vec<IpAddr> {
-    let IpAddr::V4(vip) = vip else { return Vec::new() };
-    (1..16).map(|bits| Ipv4Addr::from_bits(vip.to_bits() ^ bits).into()).collect()
+    let IpAddr::V4(vip) = vip else {
+        return Vec::new();
+    };
+    (1..16)
+        .map(|bits| Ipv4Addr::from_bits(vip.to_bits() ^ bits).into())
+        .collect()
 }
 
-/// The addresses of all seeds. A name with a loopback address means this node: Debian's `/etc/hosts` has 127.0.1.1 for the hostname.
+/// The addresses of all seeds. A name with a loopback address means this node: Debian's
+/// `/etc/hosts` has 127.0.1.1 for the hostname.
 fn seed_addresses(config: &Config, resolve: impl Fn(&str) -> Vec<IpAddr>) -> Vec<IpAddr> {
     let addresses = |seed: &Endpoint| match seed {
         Endpoint::Address(address) => vec![address.ip()],
-        Endpoint::Name(name, _) => resolve(name).into_iter().filter(|ip| !ip.is_loopback()).collect(),
+        Endpoint::Name(name, _) => resolve(name)
+            .into_iter()
+            .filter(|ip| !ip.is_loopback())
+            .collect(),
         Endpoint::Service(_) => Vec::new(),
     };
     config.cluster.seeds.iter().flat_map(addresses).collect()
@@ -226,7 +298,11 @@ mod tests {
     }
 
     fn host(local: &[&str]) -> Fake {
-        Fake { local: local.iter().map(|text| ip(text)).collect(), name: "box7", source: ip("192.168.56.99") }
+        Fake {
+            local: local.iter().map(|text| ip(text)).collect(),
+            name: "box7",
+            source: ip("192.168.56.99"),
+        }
     }
 
     fn identity(
@@ -249,7 +325,10 @@ mod tests {
 
     #[test]
     fn a_node_has_the_name_of_the_entry_with_a_local_address() {
-        assert_eq!(identity("[]", NODES, None, &host(&["192.168.56.22"])), named("ha2", "192.168.56.22"));
+        assert_eq!(
+            identity("[]", NODES, None, &host(&["192.168.56.22"])),
+            named("ha2", "192.168.56.22")
+        );
     }
 
     #[test]
@@ -259,7 +338,9 @@ mod tests {
             named("ha1", "192.168.56.21")
         );
         assert_eq!(
-            identity("[]", "{}", Some("a b"), &host(&[])).unwrap_err().message,
+            identity("[]", "{}", Some("a b"), &host(&[]))
+                .unwrap_err()
+                .message,
             "`a b` is not a valid node name"
         );
     }
@@ -267,22 +348,40 @@ mod tests {
     #[test]
     fn without_an_entry_the_hostname_is_the_name_and_a_local_seed_the_address() {
         let seeds = "[\"192.168.56.21\", \"ha2.example\"]";
-        assert_eq!(identity(seeds, "{}", None, &host(&["192.168.56.22"])), named("box7", "192.168.56.22"));
-        assert_eq!(identity(seeds, "{}", None, &host(&["192.168.56.21"])), named("box7", "192.168.56.21"));
+        assert_eq!(
+            identity(seeds, "{}", None, &host(&["192.168.56.22"])),
+            named("box7", "192.168.56.22")
+        );
+        assert_eq!(
+            identity(seeds, "{}", None, &host(&["192.168.56.21"])),
+            named("box7", "192.168.56.21")
+        );
     }
 
     #[test]
     fn without_a_local_seed_the_source_address_towards_the_first_seed_is_used() {
         let seeds = "[\"nowhere.example\", \"192.168.56.21\"]";
-        assert_eq!(identity(seeds, NODES, Some("ha9"), &host(&[])), named("ha9", "192.168.56.99"));
-        assert_eq!(identity("[]", "{}", None, &host(&[])), named("box7", "127.0.0.1"));
+        assert_eq!(
+            identity(seeds, NODES, Some("ha9"), &host(&[])),
+            named("ha9", "192.168.56.99")
+        );
+        assert_eq!(
+            identity("[]", "{}", None, &host(&[])),
+            named("box7", "127.0.0.1")
+        );
     }
 
     #[test]
     fn a_name_with_a_loopback_address_gives_no_address_and_a_late_name_corrects_the_choice() {
         let host = host(&["127.0.1.1"]);
-        assert_eq!(identity("['box7', '192.168.56.21']", "{}", None, &host), named("box7", "192.168.56.99"));
-        assert_eq!(identity("['box7', 'late']", "{}", None, &host), named("box7", "127.0.0.1"));
+        assert_eq!(
+            identity("['box7', '192.168.56.21']", "{}", None, &host),
+            named("box7", "192.168.56.99")
+        );
+        assert_eq!(
+            identity("['box7', 'late']", "{}", None, &host),
+            named("box7", "127.0.0.1")
+        );
         let text = "[cluster]\nname = 'c'\nseeds = ['late']\nnodes = { ha2 = '192.168.56.22' }\n";
         let config = parse(text, "test.toml").expect("the text is valid").0;
         for (name, resolved, expected) in [
@@ -290,8 +389,14 @@ mod tests {
             ("box7", "127.0.1.1", None),
             ("ha2", "192.168.56.21", None),
         ] {
-            let node = Identity { name: name.into(), address: ip("192.0.2.1") };
-            assert_eq!(address_for_seeds(&config, &node, |_| vec![ip(resolved)], &host), expected.map(ip));
+            let node = Identity {
+                name: name.into(),
+                address: ip("192.0.2.1"),
+            };
+            assert_eq!(
+                address_for_seeds(&config, &node, |_| vec![ip(resolved)], &host),
+                expected.map(ip)
+            );
         }
     }
 
@@ -304,7 +409,10 @@ mod tests {
 
     #[test]
     fn a_virtual_ip_is_not_the_address_of_a_node_unless_it_owns_it() {
-        let left_over = Fake { source: ip("192.168.56.69"), ..host(&["192.168.56.69"]) };
+        let left_over = Fake {
+            source: ip("192.168.56.69"),
+            ..host(&["192.168.56.69"])
+        };
         let identity = |seeds: &str, priority: u8| {
             let vip = format!(
                 "[[vip]]\nname = 'v'\naddress = '192.168.56.69'\ninterface = 'eth1'\npriority = {priority}\n"
@@ -319,18 +427,48 @@ mod tests {
 
     #[test]
     fn a_running_node_uses_another_address_only_while_its_own_one_is_missing() {
-        let text = format!("[cluster]\nname = \"c\"\nseeds = [\"192.168.56.21\"]\nnodes = {NODES}\n");
+        let text =
+            format!("[cluster]\nname = \"c\"\nseeds = [\"192.168.56.21\"]\nnodes = {NODES}\n");
         let config = parse(&text, "test.toml").expect("the text is valid").0;
         let current = |name: &str, address: &str, host: &Fake| {
-            current_address(&config, &Identity { name: name.into(), address: ip(address) }, host)
+            current_address(
+                &config,
+                &Identity {
+                    name: name.into(),
+                    address: ip(address),
+                },
+                host,
+            )
         };
-        let (both, other) = (host(&["192.168.56.22", "192.168.56.99"]), host(&["192.168.56.99"]));
-        assert_eq!(current("ha2", "192.168.56.22", &both), Some(ip("192.168.56.22")));
-        assert_eq!(current("ha2", "192.168.56.22", &other), Some(ip("192.168.56.99")));
-        assert_eq!(current("ha2", "192.168.56.99", &both), Some(ip("192.168.56.22")), "it is back");
-        assert_eq!(current("box7", "192.168.56.22", &both), Some(ip("192.168.56.22")));
-        assert_eq!(current("box7", "192.168.56.98", &both), Some(ip("192.168.56.99")));
-        let nowhere = Fake { source: ip("127.0.0.1"), ..host(&[]) };
+        let (both, other) = (
+            host(&["192.168.56.22", "192.168.56.99"]),
+            host(&["192.168.56.99"]),
+        );
+        assert_eq!(
+            current("ha2", "192.168.56.22", &both),
+            Some(ip("192.168.56.22"))
+        );
+        assert_eq!(
+            current("ha2", "192.168.56.22", &other),
+            Some(ip("192.168.56.99"))
+        );
+        assert_eq!(
+            current("ha2", "192.168.56.99", &both),
+            Some(ip("192.168.56.22")),
+            "it is back"
+        );
+        assert_eq!(
+            current("box7", "192.168.56.22", &both),
+            Some(ip("192.168.56.22"))
+        );
+        assert_eq!(
+            current("box7", "192.168.56.98", &both),
+            Some(ip("192.168.56.99"))
+        );
+        let nowhere = Fake {
+            source: ip("127.0.0.1"),
+            ..host(&[])
+        };
         assert_eq!(current("ha2", "192.168.56.22", &nowhere), None);
     }
 
@@ -339,11 +477,25 @@ mod tests {
         let text = format!("[cluster]\nname = \"c\"\nseeds = []\nnodes = {NODES}\n");
         let config = parse(&text, "test.toml").expect("the text is valid").0;
         let late_name = |name: &str, host: &Fake| {
-            late_name(&config, &Identity { name: name.into(), address: ip("192.168.56.99") }, host)
+            late_name(
+                &config,
+                &Identity {
+                    name: name.into(),
+                    address: ip("192.168.56.99"),
+                },
+                host,
+            )
         };
         assert_eq!(late_name("box7", &host(&[])), None);
-        assert_eq!(late_name("box7", &host(&["192.168.56.22"])), Some("ha2".into()));
-        assert_eq!(late_name("ha1", &host(&["192.168.56.22"])), None, "another node's address");
+        assert_eq!(
+            late_name("box7", &host(&["192.168.56.22"])),
+            Some("ha2".into())
+        );
+        assert_eq!(
+            late_name("ha1", &host(&["192.168.56.22"])),
+            None,
+            "another node's address"
+        );
     }
 
     #[test]
@@ -358,7 +510,10 @@ mod tests {
 
     #[test]
     fn an_invalid_hostname_is_refused() {
-        let invalid = Fake { name: "box 7", ..host(&[]) };
+        let invalid = Fake {
+            name: "box 7",
+            ..host(&[])
+        };
         assert_eq!(
             identity("[]", "{}", None, &invalid).unwrap_err().message,
             "the hostname `box 7` is not a valid node name"
@@ -370,6 +525,9 @@ mod tests {
         assert!(ThisHost.is_local(Ipv4Addr::LOCALHOST.into()));
         assert!(!ThisHost.is_local(ip("192.0.2.1")));
         let loopback = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 7780);
-        assert_eq!(ThisHost.source_towards(loopback), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(
+            ThisHost.source_towards(loopback),
+            Some(Ipv4Addr::LOCALHOST.into())
+        );
     }
 }

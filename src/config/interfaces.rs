@@ -28,16 +28,32 @@ pub fn list() -> Vec<Interface> {
     let mut interfaces: Vec<Interface> = Vec::new();
     for entry in getifaddrs().into_iter().flatten() {
         let name = entry.interface_name;
-        let index = interfaces.iter().position(|interface| interface.name == name).unwrap_or_else(|| {
-            let has = |flag| entry.flags.contains(flag);
-            let (is_up, has_carrier) = (has(InterfaceFlags::IFF_UP), has(InterfaceFlags::IFF_RUNNING));
-            interfaces.push(Interface { name, is_up, has_carrier, addresses: Vec::new() });
-            interfaces.len() - 1
-        });
+        let index = interfaces
+            .iter()
+            .position(|interface| interface.name == name)
+            .unwrap_or_else(|| {
+                let has = |flag| entry.flags.contains(flag);
+                let (is_up, has_carrier) = (
+                    has(InterfaceFlags::IFF_UP),
+                    has(InterfaceFlags::IFF_RUNNING),
+                );
+                interfaces.push(Interface {
+                    name,
+                    is_up,
+                    has_carrier,
+                    addresses: Vec::new(),
+                });
+                interfaces.len() - 1
+            });
         if let Some(address) = entry.address.and_then(ip) {
             // Without a mask the address is not part of a network.
-            let network = entry.netmask.and_then(ip).and_then(|mask| IpNet::with_netmask(address, mask).ok());
-            interfaces[index].addresses.push(network.unwrap_or(address.into()));
+            let network = entry
+                .netmask
+                .and_then(ip)
+                .and_then(|mask| IpNet::with_netmask(address, mask).ok());
+            interfaces[index]
+                .addresses
+                .push(network.unwrap_or(address.into()));
         }
     }
     interfaces
@@ -49,26 +65,36 @@ fn ip(address: SockaddrStorage) -> Option<IpAddr> {
     ipv4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
 }
 
-/// The interface of each VIP that has none in the file, by the VIP's name. A VIP is missing unless exactly one fits.
+/// The interface of each VIP that has none in the file, by the VIP's name. A VIP is missing unless
+/// exactly one fits.
 pub fn find_defaults(config: &Config) -> BTreeMap<String, String> {
     let host = LazyCell::new(list);
     let default = |vip: &Vip| match Vec::from_iter(in_subnet_of(vip, &host))[..] {
         [only] => Some((vip.name.clone(), only.to_owned())),
         _ => None,
     };
-    config.vips.iter().filter(|vip| has_no_interface(vip)).filter_map(default).collect()
+    config
+        .vips
+        .iter()
+        .filter(|vip| has_no_interface(vip))
+        .filter_map(default)
+        .collect()
 }
 
-/// Gives the VIPs the interfaces from [`find_defaults`]. The digest doesn't change, because it covers only the file.
+/// Gives the VIPs the interfaces from [`find_defaults`]. The digest doesn't change, because it
+/// covers only the file.
 pub fn set_defaults(config: &mut Config, defaults: &BTreeMap<String, String>) {
     for vip in config.vips.iter_mut().filter(|vip| has_no_interface(vip)) {
         vip.interface.default = defaults.get(&vip.name).cloned();
     }
 }
 
-/// The interface of a VIP on `node`, which is this host. The error names the interfaces to choose from.
+/// The interface of a VIP on `node`, which is this host. The error names the interfaces to choose
+/// from.
 pub fn of_vip<'a>(vip: &'a Vip, node: &str) -> Result<&'a String, Failure> {
-    vip.interface.on(node).ok_or_else(|| missing(vip, node, &list()))
+    vip.interface
+        .on(node)
+        .ok_or_else(|| missing(vip, node, &list()))
 }
 
 fn missing(vip: &Vip, node: &str, host: &[Interface]) -> Failure {
@@ -80,14 +106,21 @@ fn missing(vip: &Vip, node: &str, host: &[Interface]) -> Failure {
         );
     }
     let (count, choices) = match Vec::from_iter(in_subnet_of(vip, host)) {
-        fitting if fitting.is_empty() => {
-            ("no interface has", host.iter().map(|interface| &*interface.name).collect())
-        }
+        fitting if fitting.is_empty() => (
+            "no interface has",
+            host.iter().map(|interface| &*interface.name).collect(),
+        ),
         several => ("several interfaces have", several),
     };
     Failure::new(
-        format!("{message}: {count} an address in the subnet of {}", vip.addresses[0].ip),
-        format!("set the VIP's `interface` to one of: {}", choices.join(", ")),
+        format!(
+            "{message}: {count} an address in the subnet of {}",
+            vip.addresses[0].ip
+        ),
+        format!(
+            "set the VIP's `interface` to one of: {}",
+            choices.join(", ")
+        ),
     )
 }
 
@@ -101,8 +134,12 @@ fn in_subnet_of<'a>(vip: &Vip, host: &'a [Interface]) -> BTreeSet<&'a str> {
     let has_vip = |subnet: &IpNet| {
         subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&vip.addresses[0].ip)
     };
-    let fitting = host.iter().filter(|interface| interface.addresses.iter().any(has_vip));
-    fitting.filter_map(|interface| interface.name.split(':').next()).collect()
+    let fitting = host
+        .iter()
+        .filter(|interface| interface.addresses.iter().any(has_vip));
+    fitting
+        .filter_map(|interface| interface.name.split(':').next())
+        .collect()
 }
 
 #[cfg(test)]
@@ -125,14 +162,20 @@ mod tests {
             addresses: vec![address.parse().unwrap()],
         });
         let vip = |address: &str| {
-            let text =
-                format!("[cluster]\nname = 'c'\nseeds = []\n[[vip]]\nname = 'v'\naddress = '{address}'");
+            let text = format!(
+                "[cluster]\nname = 'c'\nseeds = []\n[[vip]]\nname = 'v'\naddress = '{address}'"
+            );
             crate::parse(&text, "F").unwrap().0.vips.remove(0)
         };
         assert_eq!(in_subnet_of(&vip("192.0.2.9"), &host), ["eth0"].into());
         let several = missing(&vip("10.0.0.9"), "ha1", &host);
-        assert!(several.message.contains("several") && several.hint.unwrap().ends_with(": eth1, eth2"));
+        assert!(
+            several.message.contains("several") && several.hint.unwrap().ends_with(": eth1, eth2")
+        );
         let none = missing(&vip("172.16.0.9"), "ha1", &host[3..]);
-        assert!(none.message.contains("no interface has") && none.hint.unwrap().ends_with(": eth1, eth2"));
+        assert!(
+            none.message.contains("no interface has")
+                && none.hint.unwrap().ends_with(": eth1, eth2")
+        );
     }
 }

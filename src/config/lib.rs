@@ -1,11 +1,13 @@
-//! The configuration file: one identical TOML file for every node, read into types that need no further checks.
+//! The configuration file: one identical TOML file for every node, read into types that need no
+//! further checks.
 //!
 //! ```text
 //!   text ── file (reads it against the table in `options`) ── resolve (types, references) ── lints ──> Config
 //! ```
 //!
-//! Every mistake is reported with line, column and a hint. Values that differ between nodes are a [`PerNode`].
-//! A new option needs a row in `options`, and a field with its value in the file of its table: `vips`, `services`, …
+//! Every mistake is reported with line, column and a hint. Values that differ between nodes are a
+//! [`PerNode`]. A new option needs a row in `options`, and a field with its value in the file of
+//! its table: `vips`, `services`, …
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -63,13 +65,17 @@ pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
 pub use routes::{MAX_ROUTES, Route};
 pub use schema::schema;
-pub use secret::{SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, secret_path};
+pub use secret::{
+    SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, secret_path,
+};
 pub use secret::{read_secret_from, read_secrets};
 pub use services::{Balance, ConnectionLog, Forward, ProxyHeader, Service, Timeouts, Transport};
 pub use shared_ports::{MAX_SHARED_PORTS, SharedPort};
 pub use spreading::{MAX_SPREAD_PORTS, SpreadPorts, TUNNEL};
 pub use steps::{Expect, Expected, Step};
-pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
+pub use values::{
+    duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,
+};
 pub use vips::{Notify, Track, Vip, VipAddress};
 pub use vrrp::Vrrp;
 pub use words::{Active, Announce, Facility, MysqlLogin};
@@ -85,12 +91,14 @@ pub const MAX_VIPS: usize = 500;
 /// See [`MAX_VIPS`].
 pub const MAX_VIP_ADDRESSES: usize = 1000;
 
-/// The largest accepted number of backends in all services together. Gossip carries a verdict on each.
+/// The largest accepted number of backends in all services together. Gossip carries a verdict on
+/// each.
 pub const MAX_BACKENDS: usize = 10_000;
 /// The largest accepted number of `[[check]]` tables. Gossip carries a result of each.
 pub const MAX_CHECKS: usize = 1000;
 
-/// The largest accepted number of ports in all ranges of a file together. Each is a socket for each worker.
+/// The largest accepted number of ports in all ranges of a file together. Each is a socket for each
+/// worker.
 pub const MAX_RANGE_PORTS: usize = 1024;
 
 /// The largest accepted file in bytes.
@@ -98,8 +106,8 @@ pub const LARGEST_FILE: usize = 1 << 20;
 
 /// Validates the text of a configuration file. `file` is its name in messages.
 ///
-/// Only the text is validated, never the host or the secret. Returns the configuration with its warnings, or all
-/// mistakes.
+/// Only the text is validated, never the host or the secret. Returns the configuration with its
+/// warnings, or all mistakes.
 pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
     if text.len() > LARGEST_FILE {
         return Err(too_large(file));
@@ -119,7 +127,8 @@ fn too_large(file: &str) -> Problems {
     Problems::one(file, 1, 1, &message, "check that this is the right file")
 }
 
-/// The whole configuration. `options` documents each option; the docs here only add units and the meaning of `None`.
+/// The whole configuration. `options` documents each option; the docs here only add units and the
+/// meaning of `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The user of the daemon after its start, if root starts it
@@ -151,11 +160,17 @@ pub struct Config {
 impl Config {
     /// The client certificates of all checks.
     pub fn client_certificates(&mut self) -> impl Iterator<Item = &mut ClientCertificate> {
-        let of_checks = self.checks.iter_mut().filter_map(|check| match &mut check.kind {
-            CheckKind::Server(check) => Some(&mut **check),
-            _ => None,
-        });
-        let backends = self.services.iter_mut().flat_map(|service| &mut service.backends);
+        let of_checks = self
+            .checks
+            .iter_mut()
+            .filter_map(|check| match &mut check.kind {
+                CheckKind::Server(check) => Some(&mut **check),
+                _ => None,
+            });
+        let backends = self
+            .services
+            .iter_mut()
+            .flat_map(|service| &mut service.backends);
         of_checks
             .chain(backends.map(|backend| &mut backend.check))
             .filter_map(|check| check.tls.certificate.as_mut())
@@ -179,7 +194,8 @@ pub struct Cluster {
     pub seeds: Vec<Endpoint>,
     /// The file with the shared secret.
     pub secret_file: PathBuf,
-    /// With `quorum = "majority"`: the number of nodes in the complete cluster. `None` if a node needs no grants, as with VRRP.
+    /// With `quorum = "majority"`: the number of nodes in the complete cluster. `None` if a node
+    /// needs no grants, as with VRRP.
     pub majority_of: Option<u16>,
     /// Names of nodes that only vote.
     pub witness: Vec<String>,
@@ -192,13 +208,18 @@ pub struct Cluster {
 impl Cluster {
     /// The addresses in `nodes`, and the addresses or names in `seeds`.
     pub fn hosts(&self) -> impl Iterator<Item = String> {
-        self.nodes.values().map(IpAddr::to_string).chain(self.seeds.iter().map(Endpoint::host))
+        self.nodes
+            .values()
+            .map(IpAddr::to_string)
+            .chain(self.seeds.iter().map(Endpoint::host))
     }
 
     /// Whether the file shows that `ip` is an address of a node.
     fn has_node_at(&self, ip: IpAddr) -> bool {
         let mut seeds = self.seeds.iter().filter_map(Endpoint::known);
-        ip.is_loopback() || self.nodes.values().any(|node| *node == ip) || seeds.any(|seed| seed.ip() == ip)
+        ip.is_loopback()
+            || self.nodes.values().any(|node| *node == ip)
+            || seeds.any(|seed| seed.ip() == ip)
     }
 }
 
@@ -250,7 +271,10 @@ pub struct PerNode<T> {
 impl<T> PerNode<T> {
     /// One value for every node.
     pub fn all(value: T) -> Self {
-        Self { default: Some(value), nodes: BTreeMap::new() }
+        Self {
+            default: Some(value),
+            nodes: BTreeMap::new(),
+        }
     }
 
     /// The value on the node with this name.
@@ -258,7 +282,8 @@ impl<T> PerNode<T> {
         self.nodes.get(name).or(self.default.as_ref())
     }
 
-    /// The value on the node with this name, for an option that has a default in the table or counts as zero without one.
+    /// The value on the node with this name, for an option that has a default in the table or
+    /// counts as zero without one.
     pub fn value_on(&self, name: &str) -> T
     where
         T: Copy + Default,
@@ -308,7 +333,8 @@ impl Endpoint {
     }
 }
 
-/// A setting of a network interface as `sysctl` accepts it: `net.ipv4.conf.eth1.forwarding`. `version` is `ipv4` or `ipv6`.
+/// A setting of a network interface as `sysctl` accepts it: `net.ipv4.conf.eth1.forwarding`.
+/// `version` is `ipv4` or `ipv6`.
 pub fn interface_setting(version: &str, interface: &str, key: &str) -> String {
     // Between dots, a name with a dot would be two names.
     let separator = if interface.contains('.') { "/" } else { "." };

@@ -10,18 +10,23 @@ use super::report::{Findings, did_you_mean, shown};
 use super::services::enabled_services;
 use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Track, Vip};
 
-/// Weights are only checked up to these numbers of tracked entries and nodes, because the check tries all combinations of
-/// healthy and not healthy.
+/// Weights are only checked up to these numbers of tracked entries and nodes, because the check
+/// tries all combinations of healthy and not healthy.
 const MOST_TRACKED: usize = 5;
 const MOST_NODES: usize = 8;
 
 /// Records warnings about a valid configuration.
 pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>) {
     let cluster = file.section(key::CLUSTER);
-    if config.cluster.seeds.is_empty() && config.cluster.nodes.len() < 2 && !config.vips.is_empty() {
+    if config.cluster.seeds.is_empty() && config.cluster.nodes.len() < 2 && !config.vips.is_empty()
+    {
         let span = cluster.span_of(key::CLUSTER_SEEDS);
         let hint = "add the other nodes to `seeds`";
-        findings.lint(&span, "there is no other node that could take over, unless multicast finds one", hint);
+        findings.lint(
+            &span,
+            "there is no other node that could take over, unless multicast finds one",
+            hint,
+        );
     }
     lint_quorum(cluster, config, findings);
     for (vip, section) in config.vips.iter().zip(file.sections(key::VIP)) {
@@ -29,8 +34,10 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
     }
     for (service, section) in config.services.iter().zip(enabled_services(file)) {
         if service.backends.is_empty() {
-            let message =
-                format!("service {} has no backends: it closes every connection", shown(&service.name));
+            let message = format!(
+                "service {} has no backends: it closes every connection",
+                shown(&service.name)
+            );
             findings.lint(&section.span, message, "add a `[[service.backend]]`");
         }
         if service.forward != section.get(key::SERVICE_FORWARD) {
@@ -38,8 +45,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 "the proxy serves UDP service {}: `forward = \"kernel\"` is for TCP",
                 shown(&service.name)
             );
-            let hint =
-                "remove `forward`; `balance = \"source\"` keeps a client on its backend through a failover";
+            let hint = "remove `forward`; `balance = \"source\"` keeps a client on its backend through a failover";
             findings.lint(&section.span_of(key::SERVICE_FORWARD), message, hint);
         }
         if service.transport == super::Transport::Udp
@@ -49,15 +55,32 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 .iter()
                 .all(|backend| backend.mentions(key::SERVICE_BACKEND_CHECK))
         {
-            let message = format!("UDP service {} checks its backends by TCP", shown(&service.name));
-            let hint =
-                "add `check = { type = \"udp\" }`, or `check = { type = \"tcp\" }` if they accept both";
+            let message = format!(
+                "UDP service {} checks its backends by TCP",
+                shown(&service.name)
+            );
+            let hint = "add `check = { type = \"udp\" }`, or `check = { type = \"tcp\" }` if they accept both";
             findings.lint(&section.span_of(key::SERVICE_PROTOCOL), message, hint);
         }
-        for (backend, table) in service.backends.iter().zip(section.sections(key::SERVICE_BACKEND)) {
-            let Endpoint::Address(to) = backend.address else { continue };
-            let held = config.vips.iter().flat_map(|vip| &vip.addresses).any(|address| address.ip == to.ip());
-            if held && service.listen.iter().any(|listen| listen.port() == to.port()) {
+        for (backend, table) in service
+            .backends
+            .iter()
+            .zip(section.sections(key::SERVICE_BACKEND))
+        {
+            let Endpoint::Address(to) = backend.address else {
+                continue;
+            };
+            let held = config
+                .vips
+                .iter()
+                .flat_map(|vip| &vip.addresses)
+                .any(|address| address.ip == to.ip());
+            if held
+                && service
+                    .listen
+                    .iter()
+                    .any(|listen| listen.port() == to.port())
+            {
                 let message = format!(
                     "backend {} is the virtual IP of this service: connections would go in a circle",
                     shown(&backend.name)
@@ -71,14 +94,33 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
         }
     }
     for (check, section) in config.checks.iter().zip(file.sections(key::CHECK)) {
-        let tracked = |vip: &Vip| vip.track.iter().any(|track| track.what == Tracked::Check(check.id));
+        let tracked = |vip: &Vip| {
+            vip.track
+                .iter()
+                .any(|track| track.what == Tracked::Check(check.id))
+        };
         if !config.vips.iter().any(tracked) {
             let message = format!("no VIP tracks check {}", shown(&check.name));
-            findings.lint(&section.span, message, "add it to `track` of a VIP, or remove it");
+            findings.lint(
+                &section.span,
+                message,
+                "add it to `track` of a VIP, or remove it",
+            );
         }
-        let CheckKind::Server(server) = &check.kind else { continue };
-        let is_checked = |vip: &&Vip| vip.addresses.iter().any(|address| Some(address.ip) == server.address);
-        if let Some(vip) = config.vips.iter().filter(|vip| tracked(vip)).find(is_checked) {
+        let CheckKind::Server(server) = &check.kind else {
+            continue;
+        };
+        let is_checked = |vip: &&Vip| {
+            vip.addresses
+                .iter()
+                .any(|address| Some(address.ip) == server.address)
+        };
+        if let Some(vip) = config
+            .vips
+            .iter()
+            .filter(|vip| tracked(vip))
+            .find(is_checked)
+        {
             let message = format!(
                 "check {} connects to VIP {}, which tracks it: it tests the holder instead of this node, and fails while there is none",
                 shown(&check.name),
@@ -96,24 +138,39 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
 fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) {
     let nodes = &config.cluster.nodes;
     let Some(of) = config.cluster.majority_of else {
-        let keys = [key::CLUSTER_EXPECTED_NODES.setting, key::CLUSTER_WITNESS.setting];
+        let keys = [
+            key::CLUSTER_EXPECTED_NODES.setting,
+            key::CLUSTER_WITNESS.setting,
+        ];
         for key in keys.into_iter().filter(|key| cluster.mentions(*key)) {
             let message = format!("`{key}` has no effect without `quorum = \"majority\"`");
-            findings.lint(&cluster.span_of(key), message, "remove it, or set `quorum = \"majority\"`");
+            findings.lint(
+                &cluster.span_of(key),
+                message,
+                "remove it, or set `quorum = \"majority\"`",
+            );
         }
         return;
     };
     let span = cluster.span_of(key::CLUSTER_EXPECTED_NODES);
     if of == 2 {
-        let message = "with 2 expected nodes, the loss of either one leaves no majority and no holder";
+        let message =
+            "with 2 expected nodes, the loss of either one leaves no majority and no holder";
         let hint = "add a third node, for example a `witness`, or use `quorum = \"none\"`";
         findings.lint(&span, message, hint);
     } else if of.is_multiple_of(2) {
         let message = format!("{of} nodes tolerate as many failures as {} nodes", of - 1);
-        findings.lint(&span, message, "use an odd number; one node can be a `witness`");
+        findings.lint(
+            &span,
+            message,
+            "use an odd number; one node can be a `witness`",
+        );
     }
     let witnesses = cluster.list_at(key::CLUSTER_WITNESS);
-    for witness in witnesses.iter().filter(|witness| !nodes.contains_key(&witness.value)) {
+    for witness in witnesses
+        .iter()
+        .filter(|witness| !nodes.contains_key(&witness.value))
+    {
         if let Some(meant) = did_you_mean(&witness.value, nodes.keys().map(String::as_str)) {
             let message = format!("`[cluster.nodes]` has no {}", shown(&witness.value));
             findings.lint(&witness.span, message, format!("did you mean `{meant}`?"));
@@ -121,19 +178,33 @@ fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) 
     }
     if witnesses.len() >= usize::from(of) {
         let message = "all nodes are witnesses, so none can hold a virtual IP";
-        findings.lint(&cluster.span_of(key::CLUSTER_WITNESS), message, "remove some nodes from `witness`");
+        findings.lint(
+            &cluster.span_of(key::CLUSTER_WITNESS),
+            message,
+            "remove some nodes from `witness`",
+        );
     }
 }
 
 fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findings<'_>) {
     if vip.track.is_empty() && !config.services.is_empty() {
-        let message =
-            format!("vip {} tracks no service: it stays on a node that can't serve", shown(&vip.name));
-        let hint =
-            format!("for example `track = [{{ service = \"{}\", weight = 2 }}]`", config.services[0].name);
+        let message = format!(
+            "vip {} tracks no service: it stays on a node that can't serve",
+            shown(&vip.name)
+        );
+        let hint = format!(
+            "for example `track = [{{ service = \"{}\", weight = 2 }}]`",
+            config.services[0].name
+        );
         findings.lint(&section.span, message, hint);
     }
-    if vip.priority.nodes.values().filter(|priority| **priority == ADDRESS_OWNER).count() > 1
+    if vip
+        .priority
+        .nodes
+        .values()
+        .filter(|priority| **priority == ADDRESS_OWNER)
+        .count()
+        > 1
         || vip.priority.default == Some(ADDRESS_OWNER)
     {
         let message = "several nodes have priority 255, but only one can be the address owner";
@@ -149,7 +220,12 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
             "vip {} has no `priority`: all nodes are equal, and the one with the highest address comes first",
             shown(&vip.name)
         );
-        let first = config.cluster.nodes.keys().next().map_or("ha1", String::as_str);
+        let first = config
+            .cluster
+            .nodes
+            .keys()
+            .next()
+            .map_or("ha1", String::as_str);
         let hint = format!(
             "for example `priority = {{ {first} = 101 }}`; or `placement = \"address\"`, if this is intended"
         );
@@ -157,7 +233,9 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
     }
     lint_node_names(section, config, findings);
     for (index, row) in section.sections(key::VIP_TRACK).iter().enumerate() {
-        if vip.track.len() == section.sections(key::VIP_TRACK).len() && has_no_effect(vip, index, config) {
+        if vip.track.len() == section.sections(key::VIP_TRACK).len()
+            && has_no_effect(vip, index, config)
+        {
             let weight = vip.track[index].weight;
             let message = format!("weight {weight} can never change the holder");
             findings.lint(
@@ -169,19 +247,42 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
     }
 }
 
-/// Warns about node names that `[cluster.nodes]` does not have. Without any names there, nodes have their host names.
+/// Warns about node names that `[cluster.nodes]` does not have. Without any names there, nodes have
+/// their host names.
 fn lint_node_names(section: &Section, config: &Config, findings: &mut Findings<'_>) {
     let known = &config.cluster.nodes;
-    let names = section.nodes_at(key::VIP_INTERFACE).into_iter().map(|(name, _)| name);
-    let names = names.chain(section.nodes_at(key::VIP_PRIORITY).into_iter().map(|(name, _)| name));
-    let names = names.chain(section.nodes_at(key::VIP_PREEMPT).into_iter().map(|(name, _)| name));
-    let names = names.chain(section.nodes_at(key::VIP_PREEMPT_DELAY).into_iter().map(|(name, _)| name));
+    let names = section
+        .nodes_at(key::VIP_INTERFACE)
+        .into_iter()
+        .map(|(name, _)| name);
+    let names = names.chain(
+        section
+            .nodes_at(key::VIP_PRIORITY)
+            .into_iter()
+            .map(|(name, _)| name),
+    );
+    let names = names.chain(
+        section
+            .nodes_at(key::VIP_PREEMPT)
+            .into_iter()
+            .map(|(name, _)| name),
+    );
+    let names = names.chain(
+        section
+            .nodes_at(key::VIP_PREEMPT_DELAY)
+            .into_iter()
+            .map(|(name, _)| name),
+    );
     for name in names.filter(|name| !known.is_empty() && !known.contains_key(&name.value)) {
         let hint = match did_you_mean(&name.value, known.keys().map(String::as_str)) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => "correct the name, or add the node to `[cluster.nodes]`".to_owned(),
         };
-        findings.lint(&name.span, format!("`[cluster.nodes]` has no {}", shown(&name.value)), hint);
+        findings.lint(
+            &name.span,
+            format!("`[cluster.nodes]` has no {}", shown(&name.value)),
+            hint,
+        );
     }
 }
 
@@ -198,43 +299,64 @@ fn candidates(vip: &Vip, config: &Config) -> Vec<Candidate> {
     names.extend(vip.priority.nodes.keys().map(String::as_str));
     let mut all: Vec<Candidate> = names
         .into_iter()
-        .filter_map(|name| Some(Candidate { base: *vip.priority.on(name)?, preempt: *vip.preempt.on(name)? }))
+        .filter_map(|name| {
+            Some(Candidate {
+                base: *vip.priority.on(name)?,
+                preempt: *vip.preempt.on(name)?,
+            })
+        })
         .collect();
-    if let (true, Some(base), Some(preempt)) =
-        (config.cluster.nodes.is_empty(), vip.priority.default, vip.preempt.default)
-    {
+    if let (true, Some(base), Some(preempt)) = (
+        config.cluster.nodes.is_empty(),
+        vip.priority.default,
+        vip.preempt.default,
+    ) {
         all.push(Candidate { base, preempt });
     }
     all
 }
 
-/// Whether the entry `index` of `track` can't change the result between any two nodes, in any combination of states.
+/// Whether the entry `index` of `track` can't change the result between any two nodes, in any
+/// combination of states.
 fn has_no_effect(vip: &Vip, index: usize, config: &Config) -> bool {
     let nodes = candidates(vip, config);
     // Weight 0 decides who is eligible, not who has the higher priority.
     let weighs = vip.track[index].weight != 0;
     // The number in a file can close any gap between priorities.
-    let mut files = config.checks.iter().filter(|check| matches!(check.kind, CheckKind::File(_)));
-    if files.any(|file| vip.track.iter().any(|track| track.what == Tracked::Check(file.id))) {
+    let mut files = config
+        .checks
+        .iter()
+        .filter(|check| matches!(check.kind, CheckKind::File(_)));
+    if files.any(|file| {
+        vip.track
+            .iter()
+            .any(|track| track.what == Tracked::Check(file.id))
+    }) {
         return false;
     }
     if !weighs || nodes.len() < 2 || nodes.len() > MOST_NODES || vip.track.len() > MOST_TRACKED {
         return false;
     }
     let pairs = || {
-        nodes.iter().enumerate().flat_map(|(i, a)| nodes.iter().enumerate().map(move |(j, b)| (i, a, j, b)))
+        nodes
+            .iter()
+            .enumerate()
+            .flat_map(|(i, a)| nodes.iter().enumerate().map(move |(j, b)| (i, a, j, b)))
     };
-    !pairs().filter(|(i, _, j, _)| i != j).any(|(_, holder, _, challenger)| {
-        challenger.preempt && decides(*holder, *challenger, &vip.track, index)
-    })
+    !pairs()
+        .filter(|(i, _, j, _)| i != j)
+        .any(|(_, holder, _, challenger)| {
+            challenger.preempt && decides(*holder, *challenger, &vip.track, index)
+        })
 }
 
 /// Whether a change of the entry `index` on either node can make the challenger win or lose.
 fn decides(holder: Candidate, challenger: Candidate, track: &[Track], index: usize) -> bool {
     let bit = 1_u32 << index;
     let states = 0..1_u32 << track.len();
-    let beats =
-        |mine: u32, theirs: u32| effective(challenger, track, theirs) > effective(holder, track, mine);
+    let beats = |mine: u32, theirs: u32| {
+        effective(challenger, track, theirs) > effective(holder, track, mine)
+    };
     states.clone().any(|mine| {
         states.clone().any(|theirs| {
             beats(mine, theirs) != beats(mine ^ bit, theirs)
@@ -246,7 +368,10 @@ fn decides(holder: Candidate, challenger: Candidate, track: &[Track], index: usi
 /// The effective priority. Bit `i` of `healthy` is the health of entry `i`.
 fn effective(node: Candidate, track: &[Track], healthy: u32) -> u8 {
     let contributions = track.iter().enumerate().map(|(index, track)| {
-        let weight = Weight { weight: track.weight, reverse: track.reverse };
+        let weight = Weight {
+            weight: track.weight,
+            reverse: track.reverse,
+        };
         weight.contribution(Some(healthy & (1 << index) != 0))
     });
     Candidacy::new(node.base, contributions).effective_priority
@@ -256,7 +381,8 @@ fn effective(node: Candidate, track: &[Track], healthy: u32) -> u8 {
 fn effective_weight_hint(vip: &Vip, index: usize, config: &Config) -> String {
     let nodes = candidates(vip, config);
     if nodes.iter().all(|node| !node.preempt) {
-        return "with `preempt = false` on all nodes only weight 0 makes a node release the VIP".into();
+        return "with `preempt = false` on all nodes only weight 0 makes a node release the VIP"
+            .into();
     }
     let mut bases: Vec<i32> = nodes
         .iter()
@@ -264,10 +390,18 @@ fn effective_weight_hint(vip: &Vip, index: usize, config: &Config) -> String {
         .filter(|base| *base != i32::from(ADDRESS_OWNER))
         .collect();
     bases.sort_unstable();
-    let gap = bases.windows(2).map(|pair| pair[1] - pair[0]).filter(|gap| *gap > 0).min();
+    let gap = bases
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .filter(|gap| *gap > 0)
+        .min();
     match gap {
         Some(gap) if bases.len() == nodes.len() => {
-            let enough = if vip.track[index].weight < 0 { -gap - 1 } else { gap + 1 };
+            let enough = if vip.track[index].weight < 0 {
+                -gap - 1
+            } else {
+                gap + 1
+            };
             format!(
                 "the closest priorities differ by {gap}: use {enough}, or 0 to make the service or check a requirement"
             )

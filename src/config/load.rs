@@ -12,11 +12,16 @@ pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), ErrorReport> {
 }
 
 /// Reads and validates the file `path`, which `file` is.
-pub fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<Lint>), ErrorReport> {
+pub fn load_opened(
+    path: &Path,
+    file: io::Result<File>,
+) -> Result<(Config, Vec<Lint>), ErrorReport> {
     let unreadable = |error| unreadable(path, &error);
     let mut bytes = Vec::new();
     let file = file.map_err(unreadable)?;
-    file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take(LARGEST_FILE as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
     let name = path.display().to_string();
     if bytes.len() > LARGEST_FILE {
         return Err(too_large(&name).into());
@@ -29,7 +34,13 @@ fn not_text(file: &str, bytes: &[u8]) -> Problems {
     let good = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let last = good.rsplit('\n').next().unwrap_or_default();
     let (line, column) = (good.matches('\n').count() + 1, last.chars().count() + 1);
-    Problems::one(file, line, column, "the text is not UTF-8", "save the file as UTF-8")
+    Problems::one(
+        file,
+        line,
+        column,
+        "the text is not UTF-8",
+        "save the file as UTF-8",
+    )
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
@@ -39,9 +50,10 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
             "the file doesn't exist",
             "check the path (`run` and `reload` take it as --config FILE), or create the file with `chinthe init` or `chinthe import`",
         ),
-        io::ErrorKind::PermissionDenied => {
-            ("no permission", "make it readable for the user that runs chinthe")
-        }
+        io::ErrorKind::PermissionDenied => (
+            "no permission",
+            "make it readable for the user that runs chinthe",
+        ),
         io::ErrorKind::IsADirectory => ("this is a directory", other_hint),
         _ => (text.as_str(), other_hint),
     };
@@ -60,7 +72,8 @@ mod tests {
 
     impl Scratch {
         fn new(name: &str, content: &[u8]) -> Self {
-            let path = std::env::temp_dir().join(format!("chinthe-load-{name}-{}.toml", std::process::id()));
+            let path = std::env::temp_dir()
+                .join(format!("chinthe-load-{name}-{}.toml", std::process::id()));
             fs::write(&path, content).expect("the temp folder takes a file");
             Self(path)
         }
@@ -79,14 +92,19 @@ mod tests {
     #[test]
     fn a_valid_file_is_loaded() {
         let file = Scratch::new("good", example().as_bytes());
-        assert_eq!(load(&file.0).expect("the example is valid").0.cluster.name, "myweb");
+        assert_eq!(
+            load(&file.0).expect("the example is valid").0.cluster.name,
+            "myweb"
+        );
     }
 
     #[test]
     fn the_error_for_a_missing_file_or_a_folder_has_a_hint() {
         let missing = error_of(Path::new("/nonexistent/chinthe.toml"));
         assert!(
-            missing.starts_with("error: can't read `/nonexistent/chinthe.toml`: the file doesn't exist"),
+            missing.starts_with(
+                "error: can't read `/nonexistent/chinthe.toml`: the file doesn't exist"
+            ),
             "{missing}"
         );
         assert!(missing.contains("\nhint: check the path"), "{missing}");
@@ -96,7 +114,10 @@ mod tests {
     #[test]
     fn the_position_of_invalid_utf_8_is_reported() {
         let file = Scratch::new("bytes", b"[cluster]\nname = \"\xff\"\n");
-        assert!(error_of(&file.0).ends_with(":2:9: the text is not UTF-8\nhint: save the file as UTF-8"));
+        assert!(
+            error_of(&file.0)
+                .ends_with(":2:9: the text is not UTF-8\nhint: save the file as UTF-8")
+        );
     }
 
     #[test]

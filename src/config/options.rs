@@ -1,5 +1,6 @@
-//! The table of options. The parser, `config/example.toml`, `config/guide/reference.md`, the configuration
-//! digest and the report of a reload are all made from it. Code names an option by its constant, a [`Key`].
+//! The table of options. The parser, `config/example.toml`, `config/guide/reference.md`, the
+//! configuration digest and the report of a reload are all made from it. Code names an option by
+//! its constant, a [`Key`].
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,11 +16,12 @@ use ipnet::IpNet;
 use super::ports::Ports;
 use super::routes::Destination;
 use super::words::{
-    Active, Announce, CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn, QuorumKind,
-    VrrpMode, Word,
+    Active, Announce, CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn,
+    QuorumKind, VrrpMode, Word,
 };
 use super::{
-    Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
+    Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport,
+    VipAddress,
 };
 
 /// An option with the type of its value: `Option` if it has no default, `Vec` for a list.
@@ -34,7 +36,10 @@ impl<T: Clone> Copy for Key<T> {}
 
 impl<T> Key<T> {
     const fn new(setting: &'static Setting) -> Self {
-        Self { setting, value: PhantomData }
+        Self {
+            setting,
+            value: PhantomData,
+        }
     }
 }
 
@@ -55,7 +60,8 @@ pub struct Tables;
 /// One option of the configuration file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Where the option is: `vip.track.weight` is the key `weight` in an entry of `track` in a `[[vip]]`.
+    /// Where the option is: `vip.track.weight` is the key `weight` in an entry of `track` in a
+    /// `[[vip]]`.
     pub path: &'static str,
     /// The values that it accepts.
     pub kind: Kind,
@@ -83,10 +89,11 @@ pub enum Absent {
     Default(&'static str),
     /// An error. The text is an example.
     Required(&'static str),
-    /// The option has no default and may be missing. The text is an example that fits into the example file.
+    /// The option has no default and may be missing. The text is an example that fits into the
+    /// example file.
     Optional(&'static str),
-    /// Like `Optional`, but the example file shows the option as a comment, because it replaces another option or
-    /// changes the behaviour by being there.
+    /// Like `Optional`, but the example file shows the option as a comment, because it replaces
+    /// another option or changes the behaviour by being there.
     Commented(&'static str),
 }
 
@@ -137,7 +144,8 @@ pub enum Kind {
     Syslog,
     /// A host and port; the port may be missing if there is a default one.
     Endpoint(Option<u16>),
-    /// One of the words in the first list. The second list has words that later versions will accept.
+    /// One of the words in the first list. The second list has words that later versions will
+    /// accept.
     Word(&'static [&'static str], &'static [&'static str]),
     /// A list of such values.
     List(&'static Kind),
@@ -168,9 +176,11 @@ impl Setting {
         | Absent::Commented(text)) = self.absent;
         match self.kind {
             Kind::Inline => {
-                let keys = Self::below(self.path).filter(|key| !matches!(key.absent, Absent::Commented(_)));
-                let pairs: Vec<String> =
-                    keys.map(|key| format!("{} = {}", key.key(), key.sample())).collect();
+                let keys = Self::below(self.path)
+                    .filter(|key| !matches!(key.absent, Absent::Commented(_)));
+                let pairs: Vec<String> = keys
+                    .map(|key| format!("{} = {}", key.key(), key.sample()))
+                    .collect();
                 format!("{{ {} }}", pairs.join(", "))
             }
             _ => text.to_owned(),
@@ -179,16 +189,21 @@ impl Setting {
 
     /// The options directly inside the table `path`, in the table's order; `""` is the file itself.
     pub fn below(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
-        SETTINGS.iter().copied().filter(move |setting| setting.table() == path)
+        SETTINGS
+            .iter()
+            .copied()
+            .filter(move |setting| setting.table() == path)
     }
 
-    /// The options that the table `path` accepts: its own, and those that it shares with another table.
+    /// The options that the table `path` accepts: its own, and those that it shares with another
+    /// table.
     pub(super) fn accepted_in(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
         Self::below(path).chain(shared_with(path))
     }
 }
 
-/// The options of `service.check` that a `[[check]]` has, too. It has rows of its own for the command and the times.
+/// The options of `service.check` that a `[[check]]` has, too. It has rows of its own for the
+/// command and the times.
 pub fn shared_with(table: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
     let only_for_backends = [
         SERVICE_CHECK_INTERVAL_DOWN.setting,
@@ -217,11 +232,18 @@ pub const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// The UDP port of gossip and advertisements.
 pub const PEER_PORT: u16 = 7780;
 
-/// Options of earlier versions, each with what applies now. A file that has one loads with a warning.
+/// Options of earlier versions, each with what applies now. A file that has one loads with a
+/// warning.
 pub const REMOVED: [(&str, &str); 3] = [
-    ("proxy.spin", "a busy worker decides by itself when it polls"),
+    (
+        "proxy.spin",
+        "a busy worker decides by itself when it polls",
+    ),
     ("proxy.splice", "large transfers always use splice(2)"),
-    ("vip.preempt_when_connections_below", "open connections survive a failback"),
+    (
+        "vip.preempt_when_connections_below",
+        "open connections survive a failback",
+    ),
 ];
 
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -16,7 +16,12 @@ impl Pattern {
         compiled.map(Self).map_err(|error| match error {
             regex::Error::CompiledTooBig(_) => "the expression is too large".into(),
             // The last line of the report has the reason; the lines before it show the place.
-            error => error.to_string().lines().last().unwrap_or_default().replace("error: ", ""),
+            error => error
+                .to_string()
+                .lines()
+                .last()
+                .unwrap_or_default()
+                .replace("error: ", ""),
         })
     }
 
@@ -64,6 +69,9 @@ mod tests {
     #[test]
     fn an_invalid_expression_is_explained_in_one_sentence() {
         assert_eq!(Pattern::new("a(b").unwrap_err(), "unclosed group");
-        assert_eq!(Pattern::new("(a{1000}){1000}").unwrap_err(), "the expression is too large");
+        assert_eq!(
+            Pattern::new("(a{1000}){1000}").unwrap_err(),
+            "the expression is too large"
+        );
     }
 }

@@ -26,14 +26,23 @@ impl Ports {
 
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_range() { write!(f, "{}-{}", self.first, self.last) } else { self.first.fmt(f) }
+        if self.is_range() {
+            write!(f, "{}-{}", self.first, self.last)
+        } else {
+            self.first.fmt(f)
+        }
     }
 }
 
 pub(super) fn ports(text: &str) -> Result<Ports, Failure> {
-    let range = text.rsplit_once('-').and_then(|(first, last)| Some((listen(first).ok()?, last)));
+    let range = text
+        .rsplit_once('-')
+        .and_then(|(first, last)| Some((listen(first).ok()?, last)));
     let Some((first, last)) = range else {
-        return listen(text).map(|first| Ports { first, last: first.port() });
+        return listen(text).map(|first| Ports {
+            first,
+            last: first.port(),
+        });
     };
     let last = port(text, last)?;
     if last < first.port() {

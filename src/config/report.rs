@@ -23,8 +23,16 @@ pub struct Problem {
 
 impl Problem {
     fn lines(&self, severity: &str, file: &str) -> String {
-        let Self { line, column, message, hint } = self;
-        let hint = hint.as_ref().map(|hint| format!("hint: {hint}\n")).unwrap_or_default();
+        let Self {
+            line,
+            column,
+            message,
+            hint,
+        } = self;
+        let hint = hint
+            .as_ref()
+            .map(|hint| format!("hint: {hint}\n"))
+            .unwrap_or_default();
         format!("{severity}: {file}:{line}:{column}: {message}\n{hint}")
     }
 }
@@ -46,14 +54,24 @@ pub struct Problems {
 impl Problems {
     /// The only mistake of a file that can't be parsed at all.
     pub(super) fn one(file: &str, line: usize, column: usize, message: &str, hint: &str) -> Self {
-        let problem = Problem { line, column, message: message.into(), hint: Some(hint.into()) };
-        Self { file: file.to_owned(), list: vec![problem] }
+        let problem = Problem {
+            line,
+            column,
+            message: message.into(),
+            hint: Some(hint.into()),
+        };
+        Self {
+            file: file.to_owned(),
+            list: vec![problem],
+        }
     }
 }
 
 impl Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.list.iter().try_for_each(|problem| f.write_str(&problem.lines("error", &self.file)))
+        self.list
+            .iter()
+            .try_for_each(|problem| f.write_str(&problem.lines("error", &self.file)))
     }
 }
 
@@ -67,7 +85,10 @@ impl std::error::Error for Problems {}
 
 /// The text of all warnings: `warning: FILE:LINE:COLUMN: message` and `hint: …` for each.
 pub fn warnings(file: &str, lints: &[Lint]) -> String {
-    lints.iter().map(|lint| lint.lines("warning", file)).collect()
+    lints
+        .iter()
+        .map(|lint| lint.lines("warning", file))
+        .collect()
 }
 
 /// Collects mistakes and warnings by their byte offset in the text.
@@ -95,18 +116,46 @@ pub(super) enum Kind {
 
 impl<'t> Findings<'t> {
     pub(super) fn new(text: &'t str) -> Self {
-        let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        Self { text, lines, problems: Vec::new(), lints: Vec::new(), lost_at: usize::MAX }
+        let lines = std::iter::once(0)
+            .chain(text.match_indices('\n').map(|(at, _)| at + 1))
+            .collect();
+        Self {
+            text,
+            lines,
+            problems: Vec::new(),
+            lints: Vec::new(),
+            lost_at: usize::MAX,
+        }
     }
 
     /// Records a wrong value at `span`.
-    pub(super) fn problem(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
-        self.add(Kind::Value, span, message.to_string(), Some(hint.to_string()));
+    pub(super) fn problem(
+        &mut self,
+        span: &Range<usize>,
+        message: impl Display,
+        hint: impl Display,
+    ) {
+        self.add(
+            Kind::Value,
+            span,
+            message.to_string(),
+            Some(hint.to_string()),
+        );
     }
 
     /// Records a missing option.
-    pub(super) fn absence(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
-        self.add(Kind::Absence, span, message.to_string(), Some(hint.to_string()));
+    pub(super) fn absence(
+        &mut self,
+        span: &Range<usize>,
+        message: impl Display,
+        hint: impl Display,
+    ) {
+        self.add(
+            Kind::Absence,
+            span,
+            message.to_string(),
+            Some(hint.to_string()),
+        );
     }
 
     /// After `offset` only syntax errors will be reported.
@@ -117,7 +166,12 @@ impl<'t> Findings<'t> {
     /// Records a warning at `span`.
     pub(super) fn lint(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
         let (line, column) = self.position(span.start);
-        self.lints.push(Lint { line, column, message: message.to_string(), hint: Some(hint.to_string()) });
+        self.lints.push(Lint {
+            line,
+            column,
+            message: message.to_string(),
+            hint: Some(hint.to_string()),
+        });
     }
 
     /// Whether there is any mistake.
@@ -133,10 +187,14 @@ impl<'t> Findings<'t> {
     /// The text of the line that holds `offset`.
     pub(super) fn line_text(&self, offset: usize) -> &'t str {
         let line = self.line(offset);
-        self.text[self.lines[line - 1]..].lines().next().unwrap_or("")
+        self.text[self.lines[line - 1]..]
+            .lines()
+            .next()
+            .unwrap_or("")
     }
 
-    /// Returns the warnings, or all mistakes in the file's order. Mistakes that a syntax error may have caused are left out.
+    /// Returns the warnings, or all mistakes in the file's order. Mistakes that a syntax error may
+    /// have caused are left out.
     pub(super) fn finish(mut self, file: &str) -> Result<Vec<Lint>, Problems> {
         self.lints.sort();
         self.lints.dedup();
@@ -144,33 +202,65 @@ impl<'t> Findings<'t> {
             return Ok(self.lints);
         }
         // Syntax errors were recorded first, in the file's order.
-        let broken: Vec<usize> =
-            self.problems.iter().filter(|p| p.1 == Kind::Syntax).map(|p| p.2.line).collect();
+        let broken: Vec<usize> = self
+            .problems
+            .iter()
+            .filter(|p| p.1 == Kind::Syntax)
+            .map(|p| p.2.line)
+            .collect();
         if !broken.is_empty() {
             self.problems.retain(|(start, kind, problem)| match kind {
                 Kind::Syntax => true,
-                Kind::Value => *start < self.lost_at && broken.binary_search(&problem.line).is_err(),
+                Kind::Value => {
+                    *start < self.lost_at && broken.binary_search(&problem.line).is_err()
+                }
                 Kind::Absence => false,
             });
         }
         // A stable sort: mistakes at the same place stay in the order of the table of options.
-        self.problems.sort_by_key(|(start, kind, _)| (*start, *kind));
+        self.problems
+            .sort_by_key(|(start, kind, _)| (*start, *kind));
         self.problems.dedup();
-        let list = self.problems.into_iter().map(|(_, _, problem)| problem).collect();
-        Err(Problems { file: file.to_owned(), list })
+        let list = self
+            .problems
+            .into_iter()
+            .map(|(_, _, problem)| problem)
+            .collect();
+        Err(Problems {
+            file: file.to_owned(),
+            list,
+        })
     }
 
     /// Records a mistake, with or without a hint.
-    pub(super) fn add(&mut self, kind: Kind, span: &Range<usize>, message: String, hint: Option<String>) {
+    pub(super) fn add(
+        &mut self,
+        kind: Kind,
+        span: &Range<usize>,
+        message: String,
+        hint: Option<String>,
+    ) {
         let (line, column) = self.position(span.start);
-        self.problems.push((span.start, kind, Problem { line, column, message, hint }));
+        self.problems.push((
+            span.start,
+            kind,
+            Problem {
+                line,
+                column,
+                message,
+                hint,
+            },
+        ));
     }
 
     fn position(&self, offset: usize) -> (usize, usize) {
         let offset = offset.min(self.text.len());
         let line = self.line(offset);
         let start = self.lines[line - 1];
-        let column = self.text.get(start..offset).map_or(offset - start, |before| before.chars().count());
+        let column = self
+            .text
+            .get(start..offset)
+            .map_or(offset - start, |before| before.chars().count());
         (line, column + 1)
     }
 }
@@ -206,7 +296,12 @@ pub fn did_you_mean<'w>(word: &str, known: impl IntoIterator<Item = &'w str>) ->
     known
         .into_iter()
         .take(MOST_CANDIDATES)
-        .map(|candidate| (strsim::jaro_winkler(&word.to_lowercase(), &candidate.to_lowercase()), candidate))
+        .map(|candidate| {
+            (
+                strsim::jaro_winkler(&word.to_lowercase(), &candidate.to_lowercase()),
+                candidate,
+            )
+        })
         .filter(|(similarity, _)| *similarity > SIMILAR)
         // The first one if several are equally similar.
         .min_by(|a, b| b.0.total_cmp(&a.0))

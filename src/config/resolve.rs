@@ -1,7 +1,7 @@
 //! Builds the [`Config`] from the file's sections.
 //!
-//! If a section lacks a value, its mistake is already recorded and the file will be refused. The placeholder used here is
-//! then never visible.
+//! If a section lacks a value, its mistake is already recorded and the file will be refused. The
+//! placeholder used here is then never visible.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -22,7 +22,11 @@ use super::{Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metr
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     let admin = admin(file.section(key::ADMIN), findings);
-    let checks = file.sections(key::CHECK).iter().map(|section| check(section, findings)).collect();
+    let checks = file
+        .sections(key::CHECK)
+        .iter()
+        .map(|section| check(section, findings))
+        .collect();
     let (mut services, mut disabled_services) = (Vec::new(), Vec::new());
     for section in file.sections(key::SERVICE) {
         // The mistakes of a disabled service are reported, too.
@@ -35,14 +39,30 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     }
     let mut vips = vips(file, findings);
     resolve_spreading(&mut vips, &services, file, findings);
-    unique_names("check", file.sections(key::CHECK), key::CHECK_NAME, findings);
+    unique_names(
+        "check",
+        file.sections(key::CHECK),
+        key::CHECK_NAME,
+        findings,
+    );
     unique_names("vip", file.sections(key::VIP), key::VIP_NAME, findings);
-    unique_names("service", file.sections(key::SERVICE), key::SERVICE_NAME, findings);
+    unique_names(
+        "service",
+        file.sections(key::SERVICE),
+        key::SERVICE_NAME,
+        findings,
+    );
     unique_listeners(file, &admin, findings);
     within_limits(file, findings);
     let cluster = cluster(file.section(key::CLUSTER), findings);
     check_forwarding(file, &cluster, findings);
-    share_ports(&mut services, enabled_services(file), &cluster, &vips, findings);
+    share_ports(
+        &mut services,
+        enabled_services(file),
+        &cluster,
+        &vips,
+        findings,
+    );
     Config {
         user: file.get(key::USER),
         cluster,
@@ -60,14 +80,22 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
 }
 
 fn within_limits(file: &Section, findings: &mut Findings<'_>) {
-    let backends = enabled_services(file).flat_map(|service| service.sections(key::SERVICE_BACKEND));
+    let backends =
+        enabled_services(file).flat_map(|service| service.sections(key::SERVICE_BACKEND));
     let lists = [
         ("backends", backends.collect::<Vec<_>>(), MAX_BACKENDS),
-        ("checks", file.sections(key::CHECK).iter().collect(), MAX_CHECKS),
+        (
+            "checks",
+            file.sections(key::CHECK).iter().collect(),
+            MAX_CHECKS,
+        ),
     ];
     for (kind, sections, limit) in lists {
         if let Some(section) = sections.get(limit) {
-            let message = format!("{} {kind} are more than the limit of {limit}", sections.len());
+            let message = format!(
+                "{} {kind} are more than the limit of {limit}",
+                sections.len()
+            );
             findings.problem(
                 &section.span,
                 message,
@@ -84,8 +112,10 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
         by_address.see(address.value.to_string(), &address.span, findings);
     }
     if nodes.len() > MAX_NODES {
-        let message =
-            format!("`cluster.nodes`: {} nodes are more than the limit of {MAX_NODES}", nodes.len());
+        let message = format!(
+            "`cluster.nodes`: {} nodes are more than the limit of {MAX_NODES}",
+            nodes.len()
+        );
         findings.problem(
             &section.span_of(key::CLUSTER_NODES),
             message,
@@ -108,11 +138,18 @@ fn seeds(section: &Section, findings: &mut Findings<'_>) -> Vec<Endpoint> {
         return section.get(key::CLUSTER_SEEDS);
     }
     if !section.entries.is_empty() && !section.mentions(key::CLUSTER_NODES) {
-        let hint = "list the nodes in `[cluster.nodes]`, or write `seeds = []` for discovery by multicast";
-        findings.absence(&section.span, "`cluster` has neither `nodes` nor `seeds`", hint);
+        let hint =
+            "list the nodes in `[cluster.nodes]`, or write `seeds = []` for discovery by multicast";
+        findings.absence(
+            &section.span,
+            "`cluster` has neither `nodes` nor `seeds`",
+            hint,
+        );
     }
     let addresses = section.get(key::CLUSTER_NODES).nodes.into_values();
-    addresses.map(|ip| Endpoint::Address((ip, key::PEER_PORT).into())).collect()
+    addresses
+        .map(|ip| Endpoint::Address((ip, key::PEER_PORT).into()))
+        .collect()
 }
 
 fn majority_of(section: &Section, named: usize, findings: &mut Findings<'_>) -> Option<u16> {
@@ -127,8 +164,9 @@ fn majority_of(section: &Section, named: usize, findings: &mut Findings<'_>) -> 
     let of = section.get(key::CLUSTER_EXPECTED_NODES).unwrap_or(u16::MAX);
     if usize::from(of) < named {
         // With too small a number, two separate groups could each have a majority.
-        let message =
-            format!("`cluster.expected_nodes`: {of} is fewer than the {named} nodes of `[cluster.nodes]`");
+        let message = format!(
+            "`cluster.expected_nodes`: {of} is fewer than the {named} nodes of `[cluster.nodes]`"
+        );
         findings.problem(
             &section.span_of(key::CLUSTER_EXPECTED_NODES),
             message,
@@ -176,13 +214,21 @@ pub(super) struct Unique {
 
 impl Unique {
     pub(super) fn new(what: &'static str) -> Self {
-        Self { what, seen: HashMap::new() }
+        Self {
+            what,
+            seen: HashMap::new(),
+        }
     }
 
     pub(super) fn see(&mut self, value: String, span: &Range<usize>, findings: &mut Findings<'_>) {
         if let Some(first) = self.seen.get(&value) {
-            // The parser sorts tables by key, so the first one seen may be the second one in the file.
-            let (first, second) = if first.start <= span.start { (first, span) } else { (span, first) };
+            // The parser sorts tables by key, so the first one seen may be the second one in the
+            // file.
+            let (first, second) = if first.start <= span.start {
+                (first, span)
+            } else {
+                (span, first)
+            };
             let line = findings.line(first.start);
             let message = format!("duplicate {}: {}", self.what, shown(&value));
             findings.problem(second, message, format!("line {line} has the same value"));

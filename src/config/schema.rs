@@ -1,6 +1,7 @@
 //! The JSON schema of the configuration file, made from the table of options.
 //!
-//! The schema describes keys, types and ranges. Only `chinthe check` compares options with each other.
+//! The schema describes keys, types and ranges. Only `chinthe check` compares options with each
+//! other.
 
 use serde_json::{Map, Value, json};
 
@@ -16,8 +17,9 @@ pub fn schema() -> Value {
 
 fn table(path: &str) -> Value {
     let settings = || Setting::accepted_in(path);
-    let properties: Map<String, Value> =
-        settings().map(|setting| (setting.key().into(), option(setting))).collect();
+    let properties: Map<String, Value> = settings()
+        .map(|setting| (setting.key().into(), option(setting)))
+        .collect();
     let required = settings().filter(|setting| matches!(setting.absent, Absent::Required(_)));
     let required: Vec<&str> = required.map(Setting::key).collect();
     let mut table = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
@@ -47,7 +49,9 @@ fn values(kind: Kind, path: &str) -> Value {
         Kind::Override(other) => table(other),
         Kind::Tables | Kind::Rows => json!({ "type": "array", "items": table(path) }),
         Kind::Flag => json!({ "type": "boolean" }),
-        Kind::Integer(least, most) => json!({ "type": "integer", "minimum": least, "maximum": most }),
+        Kind::Integer(least, most) => {
+            json!({ "type": "integer", "minimum": least, "maximum": most })
+        }
         Kind::Duration(_, most) => {
             let never = if most == NEVER { "|never" } else { "" };
             json!({ "type": "string", "pattern": format!("^([0-9]+(us|ms|s|m|h){never})$") })
@@ -55,9 +59,15 @@ fn values(kind: Kind, path: &str) -> Value {
         Kind::OrOff(other) => json!({ "anyOf": [values(*other, path), { "const": "off" }] }),
         Kind::Word(words, _) => json!({ "type": "string", "enum": words }),
         Kind::List(item) => json!({ "type": "array", "items": values(*item, path) }),
-        Kind::NonEmpty(item) => json!({ "type": "array", "items": values(*item, path), "minItems": 1 }),
-        Kind::PerNode(one) => json!({ "anyOf": [values(*one, path), values(Kind::ByNode(one), path)] }),
-        Kind::ByNode(one) => json!({ "type": "object", "additionalProperties": values(*one, path) }),
+        Kind::NonEmpty(item) => {
+            json!({ "type": "array", "items": values(*item, path), "minItems": 1 })
+        }
+        Kind::PerNode(one) => {
+            json!({ "anyOf": [values(*one, path), values(Kind::ByNode(one), path)] })
+        }
+        Kind::ByNode(one) => {
+            json!({ "type": "object", "additionalProperties": values(*one, path) })
+        }
         Kind::Name
         | Kind::Interface
         | Kind::Text

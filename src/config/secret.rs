@@ -59,20 +59,25 @@ fn chosen_path(variable: Option<std::ffi::OsString>, config: &Config) -> PathBuf
     }
 }
 
-/// The file with the secret that will replace the one in `path`. All nodes accept both before the first node uses the new one.
+/// The file with the secret that will replace the one in `path`. All nodes accept both before the
+/// first node uses the new one.
 pub fn next_secret_path(path: &Path) -> PathBuf {
     let mut next = path.as_os_str().to_owned();
     next.push(".new");
     next.into()
 }
 
-/// Reads the secret without surrounding white space. Refuses a file that group or others can access.
+/// Reads the secret without surrounding white space. Refuses a file that group or others can
+/// access.
 pub fn read_secret(path: &Path) -> Result<Secret, Failure> {
     read_opened(path, super::files::open(path))
 }
 
 /// Reads the secret that is in use, and the next one if there is one. `open` opens a file.
-pub fn read_secrets(path: &Path, open: impl Fn(&Path) -> io::Result<File>) -> Result<Vec<Secret>, Failure> {
+pub fn read_secrets(
+    path: &Path,
+    open: impl Fn(&Path) -> io::Result<File>,
+) -> Result<Vec<Secret>, Failure> {
     let mut secrets = vec![read_opened(path, open(path))?];
     let next = next_secret_path(path);
     match open(&next) {
@@ -89,7 +94,8 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, Failure> {
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let path = path.display();
-        let message = format!("the secret {path} is accessible to group or others (mode {mode:03o})");
+        let message =
+            format!("the secret {path} is accessible to group or others (mode {mode:03o})");
         return Err(Failure::new(message, format!("chmod 600 {path}")));
     }
     read_secret_from(path, file)
@@ -99,9 +105,15 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, Failure> {
 pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, Failure> {
     let unreadable = |error| unreadable(path, &error);
     let mut bytes = Vec::new();
-    content.take(LONGEST_SECRET + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    content
+        .take(LONGEST_SECRET + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
     if bytes.len() as u64 > LONGEST_SECRET {
-        let message = format!("the secret {} has more than {LONGEST_SECRET} bytes", path.display());
+        let message = format!(
+            "the secret {} has more than {LONGEST_SECRET} bytes",
+            path.display()
+        );
         return Err(Failure::new(message, "check that this is the right file"));
     }
     let trimmed = bytes.trim_ascii();
@@ -122,7 +134,10 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
         io::ErrorKind::PermissionDenied => "make it readable for the user that runs chinthe",
         _ => "set cluster.secret_file or CHINTHE_SECRET_FILE to the path of a file",
     };
-    Failure::new(format!("can't read the secret {}: {error}", path.display()), hint)
+    Failure::new(
+        format!("can't read the secret {}: {error}", path.display()),
+        hint,
+    )
 }
 
 #[cfg(test)]
@@ -135,7 +150,8 @@ mod tests {
 
     impl Folder {
         fn new(name: &str) -> Self {
-            let path = std::env::temp_dir().join(format!("chinthe-secret-{name}-{}", std::process::id()));
+            let path =
+                std::env::temp_dir().join(format!("chinthe-secret-{name}-{}", std::process::id()));
             fs::create_dir_all(&path).expect("the temp folder takes a folder");
             Self(path)
         }
@@ -169,7 +185,11 @@ mod tests {
         for mode in [0o640, 0o604, 0o620, 0o601] {
             let path = folder.file(&[b'x'; 64], mode);
             let error = read_secret(&path).expect_err("others have access");
-            assert!(error.message.ends_with(&format!("accessible to group or others (mode {mode:o})")));
+            assert!(
+                error
+                    .message
+                    .ends_with(&format!("accessible to group or others (mode {mode:o})"))
+            );
             assert_eq!(error.hint, Some(format!("chmod 600 {}", path.display())));
         }
     }
@@ -177,21 +197,34 @@ mod tests {
     #[test]
     fn a_short_a_long_and_a_missing_secret_have_different_errors() {
         let folder = Folder::new("sizes");
-        let short = read_secret(&folder.file(b"   mylittlesecret   \n", 0o600)).expect_err("14 bytes");
+        let short =
+            read_secret(&folder.file(b"   mylittlesecret   \n", 0o600)).expect_err("14 bytes");
         assert!(short.message.contains("has 14 bytes, but needs"));
         let long = read_secret(&folder.file(&vec![b'x'; 70_000], 0o400)).expect_err("too long");
         assert!(long.message.contains("has more than"));
         let missing = read_secret(&folder.0.join("none")).expect_err("no file");
-        assert!(missing.hint.is_some_and(|hint| hint.contains("create it with")));
+        assert!(
+            missing
+                .hint
+                .is_some_and(|hint| hint.contains("create it with"))
+        );
         let directory = read_secret(&folder.0).expect_err("a folder");
         assert!(directory.message.starts_with("can't read the secret"));
     }
 
     #[test]
     fn the_variable_overrides_the_file() {
-        let config = parse(&example(), "example.toml").expect("the example is valid").0;
+        let config = parse(&example(), "example.toml")
+            .expect("the example is valid")
+            .0;
         assert_eq!(chosen_path(None, &config), Path::new("/etc/chinthe/secret"));
-        assert_eq!(chosen_path(Some("".into()), &config), Path::new("/etc/chinthe/secret"));
-        assert_eq!(chosen_path(Some("/tmp/s".into()), &config), Path::new("/tmp/s"));
+        assert_eq!(
+            chosen_path(Some("".into()), &config),
+            Path::new("/etc/chinthe/secret")
+        );
+        assert_eq!(
+            chosen_path(Some("/tmp/s".into()), &config),
+            Path::new("/tmp/s")
+        );
     }
 }

@@ -28,7 +28,8 @@ pub struct Service {
     pub listen: Vec<SocketAddr>,
     /// The addresses of `listen` that the proxy serves without a socket there.
     pub shared_ports: Vec<SharedPort>,
-    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for [`SharedPort`]s.
+    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for
+    /// [`SharedPort`]s.
     pub listeners: Vec<SocketAddr>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
@@ -64,7 +65,8 @@ pub struct Service {
     pub log: ConnectionLog,
     /// Timeouts of its connections.
     pub timeout: Timeouts,
-    /// Whether `timeout.client` or `timeout.server` differs from its default. Otherwise the kernel uses its own timeouts.
+    /// Whether `timeout.client` or `timeout.server` differs from its default. Otherwise the kernel
+    /// uses its own timeouts.
     pub has_idle_timeout: bool,
     /// The backends in the file's order; may be empty.
     pub backends: Vec<Backend>,
@@ -161,7 +163,10 @@ pub struct Timeouts {
 }
 
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
-    let (name, timeout) = (section.get(key::SERVICE_NAME), section.section(key::SERVICE_TIMEOUT));
+    let (name, timeout) = (
+        section.get(key::SERVICE_NAME),
+        section.section(key::SERVICE_TIMEOUT),
+    );
     Service {
         id: service_id(&name),
         name,
@@ -176,8 +181,10 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
         max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
         max_rate_per_source: section.get(key::SERVICE_MAX_RATE_PER_SOURCE),
-        close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN) == OpenConnections::Close,
-        close_when_backend_returns: section.get(key::SERVICE_WHEN_BACKEND_RETURNS) == OpenConnections::Close,
+        close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN)
+            == OpenConnections::Close,
+        close_when_backend_returns: section.get(key::SERVICE_WHEN_BACKEND_RETURNS)
+            == OpenConnections::Close,
         allow: section.get(key::SERVICE_ALLOW),
         deny: section.get(key::SERVICE_DENY),
         accept_proxy: section.get(key::SERVICE_ACCEPT_PROXY),
@@ -196,7 +203,8 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
     }
 }
 
-/// The kernel forwards only TCP. A UDP service with `forward = "kernel"` is valid, and gets a warning.
+/// The kernel forwards only TCP. A UDP service with `forward = "kernel"` is valid, and gets a
+/// warning.
 fn forward(service: &Section) -> Forward {
     match service.get(key::SERVICE_PROTOCOL) {
         Transport::Tcp => service.get(key::SERVICE_FORWARD),
@@ -206,12 +214,19 @@ fn forward(service: &Section) -> Forward {
 
 /// The `[[service]]` tables of [`Config::services`](super::Config::services), in the same order.
 pub(super) fn enabled_services(file: &Section) -> impl Iterator<Item = &Section> {
-    file.sections(key::SERVICE).iter().filter(|section| section.get(key::SERVICE_ENABLED))
+    file.sections(key::SERVICE)
+        .iter()
+        .filter(|section| section.get(key::SERVICE_ENABLED))
 }
 
 fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
     let ranges = section.list_at(key::SERVICE_LISTEN).into_iter();
-    ranges.flat_map(|at| at.value.addresses().map(move |value| At { value, span: at.span.clone() }))
+    ranges.flat_map(|at| {
+        at.value.addresses().map(move |value| At {
+            value,
+            span: at.span.clone(),
+        })
+    })
 }
 
 const NOT_COUNTED: &str = "the kernel doesn't count connections before it forwards them";
@@ -223,24 +238,49 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_MAX_CONNECTIONS.setting, NOT_COUNTED),
     (key::SERVICE_MAX_CONNECTIONS_PER_SOURCE.setting, NOT_COUNTED),
     (key::SERVICE_MAX_RATE_PER_SOURCE.setting, NOT_COUNTED),
-    (key::SERVICE_SHARE_PORT.setting, "the kernel needs no port of its own"),
+    (
+        key::SERVICE_SHARE_PORT.setting,
+        "the kernel needs no port of its own",
+    ),
     (key::SERVICE_ALLOW.setting, "use the host's firewall"),
     (key::SERVICE_DENY.setting, "use the host's firewall"),
-    (key::SERVICE_ACCEPT_PROXY.setting, "the kernel removes nothing from connections"),
-    (key::SERVICE_SEND_PROXY.setting, "the kernel adds nothing to connections"),
-    (key::SERVICE_KEEPALIVE.setting, "the kernel adds nothing to connections"),
-    (key::SERVICE_DRAIN_TIMEOUT.setting, "the new holder of the virtual IP continues all connections"),
-    (key::SERVICE_LOG.setting, "the kernel doesn't report finished connections"),
+    (
+        key::SERVICE_ACCEPT_PROXY.setting,
+        "the kernel removes nothing from connections",
+    ),
+    (
+        key::SERVICE_SEND_PROXY.setting,
+        "the kernel adds nothing to connections",
+    ),
+    (
+        key::SERVICE_KEEPALIVE.setting,
+        "the kernel adds nothing to connections",
+    ),
+    (
+        key::SERVICE_DRAIN_TIMEOUT.setting,
+        "the new holder of the virtual IP continues all connections",
+    ),
+    (
+        key::SERVICE_LOG.setting,
+        "the kernel doesn't report finished connections",
+    ),
     (key::SERVICE_TIMEOUT_CONNECT.setting, CLIENT_DECIDES),
     (key::SERVICE_TIMEOUT_QUEUE.setting, CLIENT_DECIDES),
     (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
-    (key::SERVICE_BACKEND_SEND_PROXY.setting, "the kernel adds nothing to the data"),
+    (
+        key::SERVICE_BACKEND_SEND_PROXY.setting,
+        "the kernel adds nothing to the data",
+    ),
 ];
 
-/// Whether a service may have a backend with the same IP version as a listener. The addresses of names aren't known yet.
+/// Whether a service may have a backend with the same IP version as a listener. The addresses of
+/// names aren't known yet.
 fn has_backend(service: &Section, listener: SocketAddr) -> bool {
     let backends = service.sections(key::SERVICE_BACKEND);
-    let fits = |backend: &Section| match backend.get_at(key::SERVICE_BACKEND_ADDRESS).map(|at| at.value) {
+    let fits = |backend: &Section| match backend
+        .get_at(key::SERVICE_BACKEND_ADDRESS)
+        .map(|at| at.value)
+    {
         Some(Endpoint::Address(address)) => address.is_ipv4() == listener.is_ipv4(),
         _ => true,
     };
@@ -249,7 +289,9 @@ fn has_backend(service: &Section, listener: SocketAddr) -> bool {
 
 /// Whether the file shows that a backend runs on a node of the cluster.
 fn is_on_node(backend: &Section, cluster: &Cluster) -> bool {
-    let address = backend.get_at(key::SERVICE_BACKEND_ADDRESS).and_then(|at| at.value.known());
+    let address = backend
+        .get_at(key::SERVICE_BACKEND_ADDRESS)
+        .and_then(|at| at.value.known());
     address.is_some_and(|address| cluster.has_node_at(address.ip()))
 }
 
@@ -267,37 +309,62 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
         if service.get(key::SERVICE_PROTOCOL) != Transport::Udp {
             continue;
         }
-        let own = [(service, key::SERVICE_ACCEPT_PROXY.setting), (service, key::SERVICE_SEND_PROXY.setting)];
+        let own = [
+            (service, key::SERVICE_ACCEPT_PROXY.setting),
+            (service, key::SERVICE_SEND_PROXY.setting),
+        ];
         let backends = service
             .sections(key::SERVICE_BACKEND)
             .iter()
             .map(|backend| (backend, key::SERVICE_BACKEND_SEND_PROXY.setting));
-        for (section, key) in own.into_iter().chain(backends).filter(|(section, key)| section.mentions(*key))
+        for (section, key) in own
+            .into_iter()
+            .chain(backends)
+            .filter(|(section, key)| section.mentions(*key))
         {
-            let message =
-                format!("`{key}` excludes `protocol = \"udp\"`: only connections have a PROXY header");
+            let message = format!(
+                "`{key}` excludes `protocol = \"udp\"`: only connections have a PROXY header"
+            );
             findings.problem(&section.span_of(key), message, REMOVE_ONE);
         }
     }
     for service in enabled_services(file).filter(is_kernel) {
         let backends = service.sections(key::SERVICE_BACKEND);
-        let own = [("service", service), ("service.timeout", service.section(key::SERVICE_TIMEOUT))];
-        for (table, section) in own.into_iter().chain(backends.iter().map(|backend| ("backend", backend))) {
+        let own = [
+            ("service", service),
+            ("service.timeout", service.section(key::SERVICE_TIMEOUT)),
+        ];
+        for (table, section) in own
+            .into_iter()
+            .chain(backends.iter().map(|backend| ("backend", backend)))
+        {
             for &(key, reason) in PROXY_ONLY.iter().filter(|(key, _)| section.mentions(*key)) {
                 let message = format!("`{table}.{key}` excludes `forward = \"kernel\"`: {reason}");
                 findings.problem(&section.span_of(key), message, REMOVE_ONE);
             }
         }
-        let ranges = service.list_at(key::SERVICE_LISTEN).into_iter().filter(|at| at.value.is_range());
-        let kept =
-            service.get_at(key::SERVICE_KEEP_PORT).filter(|at| at.value).map(|at| ("`keep_port`", at.span));
+        let ranges = service
+            .list_at(key::SERVICE_LISTEN)
+            .into_iter()
+            .filter(|at| at.value.is_range());
+        let kept = service
+            .get_at(key::SERVICE_KEEP_PORT)
+            .filter(|at| at.value)
+            .map(|at| ("`keep_port`", at.span));
         for (what, span) in ranges.map(|at| ("a range of ports", at.span)).chain(kept) {
             let message = format!(
                 "{what} excludes `forward = \"kernel\"`: the kernel's rules lead from one port to one port"
             );
-            findings.problem(&span, message, "write a service for each port, or use `forward = \"proxy\"`");
+            findings.problem(
+                &span,
+                message,
+                "write a service for each port, or use `forward = \"proxy\"`",
+            );
         }
-        for key in [key::SERVICE_WHEN_BACKEND_DOWN, key::SERVICE_WHEN_BACKEND_RETURNS] {
+        for key in [
+            key::SERVICE_WHEN_BACKEND_DOWN,
+            key::SERVICE_WHEN_BACKEND_RETURNS,
+        ] {
             if service.get(key) == OpenConnections::Close {
                 let message = format!(
                     "`{} = \"close\"` excludes `forward = \"kernel\"`: the kernel can't close connections",
@@ -307,17 +374,28 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             }
         }
         if service.get(key::SERVICE_BALANCE) != Balance::RoundRobin {
-            let message =
-                "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
+            let message = "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }
-        for backend in backends.iter().filter(|backend| is_on_node(backend, cluster)) {
+        for backend in backends
+            .iter()
+            .filter(|backend| is_on_node(backend, cluster))
+        {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
             let hint = "move it to another machine, or use `forward = \"proxy\"`";
-            findings.problem(&backend.span_of(key::SERVICE_BACKEND_ADDRESS), message, hint);
+            findings.problem(
+                &backend.span_of(key::SERVICE_BACKEND_ADDRESS),
+                message,
+                hint,
+            );
         }
-        for listener in listeners(service).filter(|listener| !has_backend(service, listener.value)) {
-            let version = if listener.value.is_ipv4() { "IPv4" } else { "IPv6" };
+        for listener in listeners(service).filter(|listener| !has_backend(service, listener.value))
+        {
+            let version = if listener.value.is_ipv4() {
+                "IPv4"
+            } else {
+                "IPv6"
+            };
             let message = format!(
                 "`service.listen`: no backend has an {version} address, and the kernel doesn't forward from one IP version to the other"
             );
@@ -334,7 +412,11 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             let message = format!(
                 "`service.listen`: no virtual IP has {missing}, and the kernel forwards only from virtual IPs"
             );
-            findings.problem(&listener.span, message, "add a `[[vip]]`, or use `forward = \"proxy\"`");
+            findings.problem(
+                &listener.span,
+                message,
+                "add a `[[vip]]`, or use `forward = \"proxy\"`",
+            );
         }
     }
 }
@@ -361,8 +443,10 @@ pub(super) fn unique_listeners(file: &Section, admin: &Admin, findings: &mut Fin
                 .filter(|node| node.port == at.value.port() && at.value.ip().is_unspecified());
             let listen = admin.listen.filter(|admin| overlap(*admin, at.value));
             if let Some(option) = listen.map(|_| "listen").or(on_node.map(|_| "node_port")) {
-                let message =
-                    format!("`service.listen`: {} is also `admin.{option}`", shown(&at.value.to_string()));
+                let message = format!(
+                    "`service.listen`: {} is also `admin.{option}`",
+                    shown(&at.value.to_string())
+                );
                 findings.problem(&at.span, message, "use another port for one of them");
             }
         }

@@ -1,7 +1,8 @@
 //! `service.share_port`: a VIP's port that another program on the nodes has at all addresses.
 //!
-//! The kernel lets no second socket have such a port, and that program could not restart beside one. So the proxy listens at another
-//! address and port, and the guard's firewall rules give this listener the packets for the VIP.
+//! The kernel lets no second socket have such a port, and that program could not restart beside
+//! one. So the proxy listens at another address and port, and the guard's firewall rules give this
+//! listener the packets for the VIP.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -30,15 +31,19 @@ pub struct SharedPort {
 }
 
 impl SharedPort {
-    /// Where the proxy listens instead. The address is reserved (RFC 1112 section 4, RFC 6666), so no client reaches it directly. The
-    /// result is the same in each daemon, because an upgrade passes the sockets on by their addresses.
+    /// Where the proxy listens instead. The address is reserved (RFC 1112 section 4, RFC 6666), so
+    /// no client reaches it directly. The result is the same in each daemon, because an upgrade
+    /// passes the sockets on by their addresses.
     pub fn listener(self) -> SocketAddr {
         let hash = chinthe_wire::service_id(&self.address.to_string()).0;
         let ip: IpAddr = match self.address {
             SocketAddr::V4(_) => Ipv4Addr::from_bits((240 << 24) | (hash as u32 >> 5)).into(),
             SocketAddr::V6(_) => Ipv6Addr::from_bits((0x100 << 112) | u128::from(hash)).into(),
         };
-        SocketAddr::new(ip, FIRST_PORT + self.address.port() % (u16::MAX - FIRST_PORT))
+        SocketAddr::new(
+            ip,
+            FIRST_PORT + self.address.port() % (u16::MAX - FIRST_PORT),
+        )
     }
 }
 
@@ -55,17 +60,27 @@ pub(super) fn share_ports<'s>(
         if service.forward == Forward::Kernel {
             continue;
         }
-        let (option, span) = (section.get(key::SERVICE_SHARE_PORT), section.span_of(key::SERVICE_LISTEN));
+        let (option, span) = (
+            section.get(key::SERVICE_SHARE_PORT),
+            section.span_of(key::SERVICE_LISTEN),
+        );
         // A datagram does not show the listener at which port it has arrived.
         let is_possible = !(service.keep_port && service.transport == Transport::Udp);
         for listen in service.listen.clone() {
-            let is_on_node = |backend: &super::Backend| runs_beside(&backend.address, listen, cluster, vips);
-            let is_shared = is_possible && option.unwrap_or_else(|| service.backends.iter().any(is_on_node));
-            let shared = if is_shared { at_vips(service, listen, vips) } else { Vec::new() };
+            let is_on_node =
+                |backend: &super::Backend| runs_beside(&backend.address, listen, cluster, vips);
+            let is_shared =
+                is_possible && option.unwrap_or_else(|| service.backends.iter().any(is_on_node));
+            let shared = if is_shared {
+                at_vips(service, listen, vips)
+            } else {
+                Vec::new()
+            };
             count += shared.len();
             if count > MAX_SHARED_PORTS {
-                let message =
-                    format!("the virtual IPs have more shared ports than the limit of {MAX_SHARED_PORTS}");
+                let message = format!(
+                    "the virtual IPs have more shared ports than the limit of {MAX_SHARED_PORTS}"
+                );
                 return findings.problem(
                     &span,
                     message,
@@ -80,7 +95,10 @@ pub(super) fn share_ports<'s>(
                 let name = match port.transport {
                     Transport::Tcp => port.address.to_string(),
                     Transport::Udp => {
-                        format!("{}/udp", SocketAddr::new(port.address.ip(), port.listener().port()))
+                        format!(
+                            "{}/udp",
+                            SocketAddr::new(port.address.ip(), port.listener().port())
+                        )
                     }
                 };
                 seen.see(name, &span, findings);
@@ -105,14 +123,26 @@ pub(super) fn share_ports<'s>(
     }
 }
 
-/// The VIPs' addresses that `listen` includes. That of a backend is left out, because connections would go in a circle.
+/// The VIPs' addresses that `listen` includes. That of a backend is left out, because connections
+/// would go in a circle.
 fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPort> {
-    let addresses = vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip);
+    let addresses = vips
+        .iter()
+        .flat_map(|vip| &vip.addresses)
+        .map(|address| address.ip);
     addresses
         .filter(|ip| includes(listen.ip(), *ip))
         .map(|ip| SocketAddr::new(ip, listen.port()))
-        .filter(|address| service.backends.iter().all(|backend| backend.address.known() != Some(*address)))
-        .map(|address| SharedPort { transport: service.transport, address })
+        .filter(|address| {
+            service
+                .backends
+                .iter()
+                .all(|backend| backend.address.known() != Some(*address))
+        })
+        .map(|address| SharedPort {
+            transport: service.transport,
+            address,
+        })
         .collect()
 }
 
@@ -125,10 +155,15 @@ fn runs_beside(backend: &Endpoint, listen: SocketAddr, cluster: &Cluster, vips: 
             address.port() == listen.port() && competes && cluster.has_node_at(address.ip())
         }
         Endpoint::Name(host, port) => {
-            let mut names = cluster.nodes.keys().chain(vips.iter().flat_map(|vip| vip.priority.nodes.keys()));
+            let mut names = cluster
+                .nodes
+                .keys()
+                .chain(vips.iter().flat_map(|vip| vip.priority.nodes.keys()));
             let is_node = names.any(|name| name == host || host.split('.').next() == Some(name));
-            let is_seed =
-                cluster.seeds.iter().any(|seed| matches!(seed, Endpoint::Name(name, _) if name == host));
+            let is_seed = cluster
+                .seeds
+                .iter()
+                .any(|seed| matches!(seed, Endpoint::Name(name, _) if name == host));
             *port == listen.port() && (host == "localhost" || is_node || is_seed)
         }
         Endpoint::Service(_) => false,
@@ -149,8 +184,18 @@ mod tests {
             ("192.0.2.69:6443", "192.0.2.1:8443", "", false),
             ("192.0.2.69:6443", "192.0.2.9:6443", "", false),
             ("192.0.2.70:6443", "192.0.2.1:6443", "", false),
-            ("192.0.2.69:6443", "192.0.2.9:6443", "share_port = true", true),
-            ("192.0.2.69:6443", "192.0.2.1:6443", "share_port = false", false),
+            (
+                "192.0.2.69:6443",
+                "192.0.2.9:6443",
+                "share_port = true",
+                true,
+            ),
+            (
+                "192.0.2.69:6443",
+                "192.0.2.1:6443",
+                "share_port = false",
+                false,
+            ),
         ] {
             let text = format!(
                 "cluster = {{ name = 'a', seeds = ['192.0.2.1'], nodes = {{ ha2 = '192.0.2.2' }} }}\n\
@@ -159,8 +204,16 @@ mod tests {
                  backend = [{{ name = 'b', address = '{backend}' }}]"
             );
             let service = crate::parse(&text, "a.toml").unwrap().0.services.remove(0);
-            let shared: Vec<_> = service.shared_ports.iter().map(|port| port.address.to_string()).collect();
-            assert_eq!(shared, Vec::from_iter(is_shared.then_some("192.0.2.69:6443")), "{text}");
+            let shared: Vec<_> = service
+                .shared_ports
+                .iter()
+                .map(|port| port.address.to_string())
+                .collect();
+            assert_eq!(
+                shared,
+                Vec::from_iter(is_shared.then_some("192.0.2.69:6443")),
+                "{text}"
+            );
             assert_eq!(service.listeners == service.listen, !is_shared, "{text}");
         }
     }

@@ -1,4 +1,5 @@
-//! `vip.active` and `vip.announce`: the ports whose clients are spread over the nodes, and what can't work.
+//! `vip.active` and `vip.announce`: the ports whose clients are spread over the nodes, and what
+//! can't work.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -34,11 +35,16 @@ impl Config {
 }
 
 fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
-    let spread: Vec<&Vip> =
-        vips.iter().filter(|vip| (vip.active, vip.announce) == (Active::All, Announce::Arp)).collect();
-    let all = services.iter().flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
-    let sorted: BTreeSet<_> =
-        all.filter(|(_, at)| spread.iter().any(|vip| vip.is_served_at(at.ip()))).collect();
+    let spread: Vec<&Vip> = vips
+        .iter()
+        .filter(|vip| (vip.active, vip.announce) == (Active::All, Announce::Arp))
+        .collect();
+    let all = services
+        .iter()
+        .flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
+    let sorted: BTreeSet<_> = all
+        .filter(|(_, at)| spread.iter().any(|vip| vip.is_served_at(at.ip())))
+        .collect();
     let mut ranges: Vec<SpreadPorts> = Vec::new();
     for (transport, at) in sorted {
         let is_continued = |range: &&mut SpreadPorts| {
@@ -47,13 +53,18 @@ fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
         };
         match ranges.last_mut().filter(is_continued) {
             Some(range) => range.last = at.port(),
-            None => ranges.push(SpreadPorts { transport, first: at, last: at.port() }),
+            None => ranges.push(SpreadPorts {
+                transport,
+                first: at,
+                last: at.port(),
+            }),
         }
     }
     ranges
 }
 
-/// Decides which VIPs check their spreading, and records what excludes `active = "all"` and `announce = "route"`.
+/// Decides which VIPs check their spreading, and records what excludes `active = "all"` and
+/// `announce = "route"`.
 pub(super) fn resolve_spreading(
     vips: &mut [Vip],
     services: &[Service],
@@ -80,7 +91,11 @@ pub(super) fn resolve_spreading(
             );
         }
         if vip.vrrp.is_some() {
-            exclude("`vip.vrrp`", "keepalived needs one holder on its network", "finish the migration first");
+            exclude(
+                "`vip.vrrp`",
+                "keepalived needs one holder on its network",
+                "finish the migration first",
+            );
         }
         if vip.active == Active::Holder {
             continue;
@@ -89,7 +104,10 @@ pub(super) fn resolve_spreading(
             .iter()
             .filter(|service| service.listen.iter().any(|at| vip.is_served_at(at.ip())))
             .collect();
-        if let Some(service) = own.iter().find(|service| service.forward == Forward::Kernel) {
+        if let Some(service) = own
+            .iter()
+            .find(|service| service.forward == Forward::Kernel)
+        {
             exclude(
                 &format!("`forward = \"kernel\"` of service {}", shown(&service.name)),
                 "the backends answer to the virtual IP, so their packets would reach the wrong node",
@@ -98,11 +116,19 @@ pub(super) fn resolve_spreading(
         }
         if is_too_many {
             let what = format!("more than {MAX_SPREAD_PORTS} ranges of ports");
-            exclude(&what, "the holder compares each packet with them", "use consecutive ports in `listen`");
+            exclude(
+                &what,
+                "the holder compares each packet with them",
+                "use consecutive ports in `listen`",
+            );
         }
         if own.is_empty() && !vip.addresses.is_empty() {
             let message = format!("{option} needs a service that listens on the virtual IP");
-            findings.absence(&span, message, "only the clients of a `[[service]]` are spread over the nodes");
+            findings.absence(
+                &span,
+                message,
+                "only the clients of a `[[service]]` are spread over the nodes",
+            );
         }
         vip.checks_spreading = own.iter().any(|service| service.path_check);
     }

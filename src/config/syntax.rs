@@ -6,10 +6,13 @@ use toml::de::Error;
 
 use super::report::{Findings, Kind};
 
-/// Records the parser's errors. Only the first one of each line is useful; the others follow from it.
+/// Records the parser's errors. Only the first one of each line is useful; the others follow from
+/// it.
 pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
-    let mut errors: Vec<(Range<usize>, &str)> =
-        errors.iter().map(|e| (e.span().unwrap_or(0..0), e.message())).collect();
+    let mut errors: Vec<(Range<usize>, &str)> = errors
+        .iter()
+        .map(|e| (e.span().unwrap_or(0..0), e.message()))
+        .collect();
     errors.sort_by_key(|(span, _)| span.start);
     // After an unclosed bracket all further errors are misleading.
     let unclosed = |message: &str| {
@@ -45,7 +48,12 @@ fn hint(line: &str, message: &str) -> Option<String> {
     }
     if message.starts_with("string values must be quoted") {
         let (key, value) = line.split_once('=')?;
-        let value: String = value.trim().chars().take(60).filter(|c| !matches!(c, '"' | '\'')).collect();
+        let value: String = value
+            .trim()
+            .chars()
+            .take(60)
+            .filter(|c| !matches!(c, '"' | '\''))
+            .collect();
         return Some(format!("put it in quotes: `{} = \"{value}\"`", key.trim()));
     }
     if message.starts_with("duplicate key") {
@@ -53,7 +61,8 @@ fn hint(line: &str, message: &str) -> Option<String> {
             "a table has each key once; start the next entry of a list with its own header, such as `[[vip]]`".into(),
         );
     }
-    if message.starts_with("invalid basic string") || message.starts_with("invalid literal string") {
+    if message.starts_with("invalid basic string") || message.starts_with("invalid literal string")
+    {
         return Some("close the quotes on the same line; write a backslash as `\\\\`".into());
     }
     if message.starts_with("key with no value") || message.starts_with("unclosed") {

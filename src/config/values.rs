@@ -44,9 +44,14 @@ impl Display for Scalar {
             Self::Flag(flag) => flag.fmt(f),
             Self::Time(duration) => f.write_str(&duration_text(*duration)),
             Self::Ip(ip) => ip.fmt(f),
-            Self::Vip(VipAddress { ip, prefix: Some(prefix) }) => write!(f, "{ip}/{prefix}"),
+            Self::Vip(VipAddress {
+                ip,
+                prefix: Some(prefix),
+            }) => write!(f, "{ip}/{prefix}"),
             Self::Vip(VipAddress { ip, prefix: None }) => ip.fmt(f),
-            Self::Network(network) | Self::Destination(Destination::Network(network)) => network.fmt(f),
+            Self::Network(network) | Self::Destination(Destination::Network(network)) => {
+                network.fmt(f)
+            }
             Self::Destination(Destination::Default) => f.write_str("default"),
             Self::Socket(Some(address)) => address.fmt(f),
             Self::Ports(ports) => ports.fmt(f),
@@ -63,9 +68,14 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
         Kind::Interface => interface(text(kind, value)?).map(Scalar::Text),
         Kind::Text | Kind::Path => filled(text(kind, value)?).map(Scalar::Text),
         Kind::PathOrNone => plain(text(kind, value)?).map(Scalar::Text),
-        Kind::Flag => value.as_bool().map(Scalar::Flag).ok_or_else(|| wrong_type(kind, value)),
+        Kind::Flag => value
+            .as_bool()
+            .map(Scalar::Flag)
+            .ok_or_else(|| wrong_type(kind, value)),
         Kind::Integer(least, most) => whole(kind, value, least, most).map(Scalar::Whole),
-        Kind::Duration(least, most) => duration_within(text(kind, value)?, least, most).map(Scalar::Time),
+        Kind::Duration(least, most) => {
+            duration_within(text(kind, value)?, least, most).map(Scalar::Time)
+        }
         Kind::OrOff(_) if value.as_str() == Some("off") => Ok(Scalar::Time(NEVER)),
         Kind::OrOff(kind) => scalar(*kind, value),
         Kind::Address => address(text(kind, value)?).map(Scalar::Ip),
@@ -107,16 +117,23 @@ pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
         DeValue::Table(_) => "a table",
     };
     let hint = match (kind, value) {
-        (Kind::Duration(..), DeValue::Integer(number)) => {
-            Some(format!("add the unit, in quotes: \"{0}s\" or \"{0}ms\"", number.as_str()))
+        (Kind::Duration(..), DeValue::Integer(number)) => Some(format!(
+            "add the unit, in quotes: \"{0}s\" or \"{0}ms\"",
+            number.as_str()
+        )),
+        (Kind::Integer(..) | Kind::Flag, DeValue::String(_)) => {
+            Some("write it without quotes".to_owned())
         }
-        (Kind::Integer(..) | Kind::Flag, DeValue::String(_)) => Some("write it without quotes".to_owned()),
-        (Kind::List(_) | Kind::NonEmpty(_), DeValue::String(text)) => {
-            Some(format!("put it in brackets: [{:?}]", text.chars().take(60).collect::<String>()))
-        }
+        (Kind::List(_) | Kind::NonEmpty(_), DeValue::String(text)) => Some(format!(
+            "put it in brackets: [{:?}]",
+            text.chars().take(60).collect::<String>()
+        )),
         _ => None,
     };
-    Failure { message: format!("expected {}, found {found}", expects(kind)), hint }
+    Failure {
+        message: format!("expected {}, found {found}", expects(kind)),
+        hint,
+    }
 }
 
 /// The accepted values of a kind, for messages and the reference.
@@ -131,7 +148,11 @@ pub(super) fn expects(kind: Kind) -> String {
         Kind::Flag => "true or false".into(),
         Kind::Integer(least, most) => format!("a whole number from {least} to {most}"),
         Kind::Duration(least, most) => {
-            format!("a duration in quotes, {} to {}", duration_text(least), duration_text(most))
+            format!(
+                "a duration in quotes, {} to {}",
+                duration_text(least),
+                duration_text(most)
+            )
         }
         Kind::OrOff(kind) => format!("{}, or \"off\"", expects(*kind)),
         Kind::Address | Kind::VipAddress => "an address in quotes".into(),
@@ -170,7 +191,8 @@ pub fn parse_duration(text: &str, least: Duration, most: Duration) -> Result<Dur
     })
 }
 
-/// Whether `text` is a valid name: at most 63 letters, digits, `-`, `_` and `.`, with at least one letter or digit.
+/// Whether `text` is a valid name: at most 63 letters, digits, `-`, `_` and `.`, with at least one
+/// letter or digit.
 pub fn is_name(text: &str) -> bool {
     name(text).is_ok()
 }
@@ -185,7 +207,8 @@ pub fn parse_listen(text: &str) -> Option<SocketAddr> {
     listen(text).ok()
 }
 
-/// Parses a host and port: `192.168.56.11:80`, `web1.example.net:80`. `default` is used if the port is missing.
+/// Parses a host and port: `192.168.56.11:80`, `web1.example.net:80`. `default` is used if the port
+/// is missing.
 pub fn parse_endpoint(text: &str, default: Option<u16>) -> Option<Endpoint> {
     endpoint(text, default).ok()
 }
@@ -194,15 +217,24 @@ pub fn parse_endpoint(text: &str, default: Option<u16>) -> Option<Endpoint> {
 pub(super) fn name(text: &str) -> Result<String, Failure> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() {
-        return Err(Failure::new("a name must not be empty", "use letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new(
+            "a name must not be empty",
+            "use letters, digits, `-`, `_` and `.`",
+        ));
     }
     if !text.chars().all(allowed) {
         let message = format!("{} is not a valid name", shown(text));
-        return Err(Failure::new(message, "use only letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new(
+            message,
+            "use only letters, digits, `-`, `_` and `.`",
+        ));
     }
     if !text.contains(|c: char| c.is_ascii_alphanumeric()) {
         let message = format!("the name {} has no letter or digit", shown(text));
-        return Err(Failure::new(message, "use letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new(
+            message,
+            "use letters, digits, `-`, `_` and `.`",
+        ));
     }
     if text.len() > LONGEST_NAME {
         let message = format!("the name {} has {} characters", shown(text), text.len());
@@ -222,17 +254,27 @@ fn interface(text: &str) -> Result<String, Failure> {
     }
     if text == "." || text == ".." || text.contains(bad) {
         let message = format!("{} is not a valid interface name", shown(text));
-        return Err(Failure::new(message, "`ip link` lists this machine's interfaces"));
+        return Err(Failure::new(
+            message,
+            "`ip link` lists this machine's interfaces",
+        ));
     }
     if text.len() > LONGEST_INTERFACE {
         let message = format!("{} is too long for an interface name", shown(text));
-        return Err(Failure::new(message, format!("Linux allows {LONGEST_INTERFACE} bytes")));
+        return Err(Failure::new(
+            message,
+            format!("Linux allows {LONGEST_INTERFACE} bytes"),
+        ));
     }
     Ok(text.to_owned())
 }
 
 fn filled(text: &str) -> Result<String, Failure> {
-    if text.trim().is_empty() { Err(Failure::without_hint("must not be empty")) } else { plain(text) }
+    if text.trim().is_empty() {
+        Err(Failure::without_hint("must not be empty"))
+    } else {
+        plain(text)
+    }
 }
 
 /// Text without zero bytes, which paths and arguments can't contain.
@@ -250,7 +292,10 @@ fn whole(kind: Kind, value: &DeValue<'_>, least: i64, most: i64) -> Result<i64, 
         Ok(number) if (least..=most).contains(&number) => Ok(number),
         _ => {
             let message = format!("{} is out of range", shown(&integer.to_string()));
-            Err(Failure::new(message, format!("use a whole number from {least} to {most}")))
+            Err(Failure::new(
+                message,
+                format!("use a whole number from {least} to {most}"),
+            ))
         }
     }
 }
@@ -271,17 +316,30 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
         "s" => 1_000_000,
         "m" => 60_000_000,
         "h" => 3_600_000_000,
-        "" => return Err(Failure::new(format!("{} has no unit", shown(written)), units)),
+        "" => {
+            return Err(Failure::new(
+                format!("{} has no unit", shown(written)),
+                units,
+            ));
+        }
         _ => return Err(bad()),
     };
-    let found = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(scale)).map(Duration::from_micros);
+    let found = digits
+        .parse::<u64>()
+        .ok()
+        .and_then(|n| n.checked_mul(scale))
+        .map(Duration::from_micros);
     let range = || format!("use {} to {}", duration_text(least), duration_text(most));
     match found {
-        Some(found) if found < least => {
-            Err(Failure::new(format!("{} is too short", shown(written)), range()))
-        }
+        Some(found) if found < least => Err(Failure::new(
+            format!("{} is too short", shown(written)),
+            range(),
+        )),
         Some(found) if found <= most => Ok(found),
-        _ => Err(Failure::new(format!("{} is too long", shown(written)), range())),
+        _ => Err(Failure::new(
+            format!("{} is too long", shown(written)),
+            range(),
+        )),
     }
 }
 
@@ -292,7 +350,10 @@ fn address(text: &str) -> Result<IpAddr, Failure> {
             "use the node's own address",
         )),
         Ok(ip) => Ok(ip),
-        Err(_) => Err(no_address(text, "write it like 192.168.56.21, without port or prefix")),
+        Err(_) => Err(no_address(
+            text,
+            "write it like 192.168.56.21, without port or prefix",
+        )),
     }
 }
 
@@ -302,7 +363,9 @@ pub(super) fn no_address(text: &str, hint: &str) -> Failure {
 
 /// An address, and its prefix length if the text has one. `least` is the shortest accepted one.
 fn with_prefix(text: &str, least: u8, hint: &str) -> Result<(IpAddr, Option<u8>), Failure> {
-    let (host, prefix) = text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
+    let (host, prefix) = text
+        .split_once('/')
+        .map_or((text, None), |(host, prefix)| (host, Some(prefix)));
     let ip: IpAddr = host.parse().map_err(|_| no_address(text, hint))?;
     let longest = IpNet::from(ip).max_prefix_len();
     match prefix.map(str::parse::<u8>) {
@@ -310,7 +373,10 @@ fn with_prefix(text: &str, least: u8, hint: &str) -> Result<(IpAddr, Option<u8>)
         Some(Ok(bits)) if (least..=longest).contains(&bits) => Ok((ip, Some(bits))),
         Some(_) => {
             let message = format!("the prefix length of {} is out of range", shown(text));
-            Err(Failure::new(message, format!("use /{least} to /{longest}, or no prefix length")))
+            Err(Failure::new(
+                message,
+                format!("use /{least} to /{longest}, or no prefix length"),
+            ))
         }
     }
 }
@@ -324,7 +390,10 @@ fn vip_address(text: &str) -> Result<VipAddress, Failure> {
     let (ip, prefix) = with_prefix(text, 1, "write it like 192.168.56.69/24 or 192.168.56.69")?;
     if let Some(reason) = why_no_vip(ip, prefix) {
         let message = format!("{} can't be a virtual IP: {reason}", shown(text));
-        return Err(Failure::new(message, "use a free address in the clients' network"));
+        return Err(Failure::new(
+            message,
+            "use a free address in the clients' network",
+        ));
     }
     Ok(VipAddress { ip, prefix })
 }
@@ -334,28 +403,46 @@ fn why_no_vip(ip: IpAddr, prefix: Option<u8>) -> Option<&'static str> {
     match ip {
         IpAddr::V4(ip) => {
             // RFC 3021: the two addresses of a /31 both belong to hosts.
-            let host_bits = prefix.filter(|prefix| *prefix < 31).map(|prefix| u32::MAX >> prefix);
+            let host_bits = prefix
+                .filter(|prefix| *prefix < 31)
+                .map(|prefix| u32::MAX >> prefix);
             match host_bits {
                 _ if ip.octets()[0] == 0 => Some("no machine can have this address"),
-                _ if ip.is_loopback() => Some("it is a loopback address, which clients can't reach"),
+                _ if ip.is_loopback() => {
+                    Some("it is a loopback address, which clients can't reach")
+                }
                 _ if ip.is_multicast() => Some("it is a multicast address"),
                 _ if ip.is_broadcast() => Some("it is a broadcast address"),
-                Some(bits) if ip.to_bits() & bits == 0 => Some("it is the address of the subnet itself"),
-                Some(bits) if ip.to_bits() & bits == bits => Some("it is the subnet's broadcast address"),
+                Some(bits) if ip.to_bits() & bits == 0 => {
+                    Some("it is the address of the subnet itself")
+                }
+                Some(bits) if ip.to_bits() & bits == bits => {
+                    Some("it is the subnet's broadcast address")
+                }
                 _ => None,
             }
         }
         IpAddr::V6(ip) => {
             // RFC 6164: the two addresses of a /127 both belong to hosts.
-            let host_bits = prefix.filter(|prefix| *prefix < 127).map(|prefix| u128::MAX >> prefix);
+            let host_bits = prefix
+                .filter(|prefix| *prefix < 127)
+                .map(|prefix| u128::MAX >> prefix);
             match host_bits {
                 _ if ip.is_unspecified() => Some("no machine can have this address"),
-                _ if ip.is_loopback() => Some("it is the loopback address, which clients can't reach"),
+                _ if ip.is_loopback() => {
+                    Some("it is the loopback address, which clients can't reach")
+                }
                 _ if ip.is_multicast() => Some("it is a multicast address"),
-                _ if ip.is_unicast_link_local() => Some("it is link-local, so no router forwards to it"),
-                _ if ip.to_ipv4_mapped().is_some() => Some("it is an IPv4 address in IPv6 notation"),
+                _ if ip.is_unicast_link_local() => {
+                    Some("it is link-local, so no router forwards to it")
+                }
+                _ if ip.to_ipv4_mapped().is_some() => {
+                    Some("it is an IPv4 address in IPv6 notation")
+                }
                 // RFC 4291 section 2.6.1.
-                Some(bits) if ip.to_bits() & bits == 0 => Some("it belongs to all routers of the subnet"),
+                Some(bits) if ip.to_bits() & bits == 0 => {
+                    Some("it belongs to all routers of the subnet")
+                }
                 _ => None,
             }
         }
@@ -374,7 +461,10 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
             return Ok(Endpoint::Service(text.to_owned()));
         }
         (None, None) => {
-            let hint = format!("add the port: \"{}:80\"", text.chars().take(60).collect::<String>());
+            let hint = format!(
+                "add the port: \"{}:80\"",
+                text.chars().take(60).collect::<String>()
+            );
             return Err(Failure::new(format!("{} has no port", shown(text)), hint));
         }
     };
@@ -383,7 +473,10 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
     {
         if ip.is_unspecified() || ip.is_multicast() {
             let message = format!("{} is not the address of a single machine", shown(text));
-            return Err(Failure { message, hint: None });
+            return Err(Failure {
+                message,
+                hint: None,
+            });
         }
         return Ok(Endpoint::Address(SocketAddr::new(ip, port)));
     }
@@ -394,12 +487,18 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
         Some(_) => "write it like 192.168.56.21, 192.168.56.21:7780 or ha1.example.net",
         None => "write it like 192.168.56.11:80, [2001:db8::11]:80 or web1.example.net:80",
     };
-    Err(Failure::new(format!("{} is neither an address nor a host name", shown(text)), hint))
+    Err(Failure::new(
+        format!("{} is neither an address nor a host name", shown(text)),
+        hint,
+    ))
 }
 
 /// `udp://` with an address. The default port is that of RFC 5426 section 3.3.
 fn syslog(text: &str) -> Result<SocketAddr, Failure> {
-    match text.strip_prefix("udp://").map(|host| endpoint(host, Some(514))) {
+    match text
+        .strip_prefix("udp://")
+        .map(|host| endpoint(host, Some(514)))
+    {
         Some(Ok(Endpoint::Address(server))) => Ok(server),
         _ => Err(no_address(text, "write it like udp://10.0.0.9:514")),
     }
@@ -412,12 +511,17 @@ pub(super) fn split_port(text: &str) -> Option<(&str, &str)> {
 }
 
 pub(super) fn bare(host: &str) -> &str {
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+    host.strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host)
 }
 
 pub(super) fn port(whole: &str, text: &str) -> Result<u16, Failure> {
     match text.parse::<u16>() {
-        Ok(0) => Err(Failure::new(format!("{} has the port 0", shown(whole)), "use a port from 1 to 65535")),
+        Ok(0) => Err(Failure::new(
+            format!("{} has the port 0", shown(whole)),
+            "use a port from 1 to 65535",
+        )),
         // `parse` also accepts a plus sign.
         Ok(port) if text.bytes().all(|b| b.is_ascii_digit()) => Ok(port),
         _ => Err(Failure::new(
@@ -427,17 +531,22 @@ pub(super) fn port(whole: &str, text: &str) -> Result<u16, Failure> {
     }
 }
 
-/// Whether `host` consists of labels with letters, digits, `-` and `_` (which container names use). A numeric last label
-/// is refused, because it would be a mistyped address.
+/// Whether `host` consists of labels with letters, digits, `-` and `_` (which container names use).
+/// A numeric last label is refused, because it would be a mistyped address.
 fn is_host_name(host: &str) -> bool {
     let label = |label: &str| {
         !label.is_empty()
             && label.len() <= 63
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+            && label
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
             && !label.starts_with('-')
     };
     let host = host.strip_suffix('.').unwrap_or(host);
-    let numeric = host.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
+    let numeric = host
+        .rsplit('.')
+        .next()
+        .is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
     host.len() <= LONGEST_HOST && !numeric && host.split('.').all(label)
 }
 
@@ -447,15 +556,25 @@ fn word(text: &str, words: &[&str], later: &[&str]) -> Result<String, Failure> {
     }
     let known = format!("use {}", quoted(words));
     if later.contains(&text) {
-        return Err(Failure::new(format!("{} is not available in this version", shown(text)), known));
+        return Err(Failure::new(
+            format!("{} is not available in this version", shown(text)),
+            known,
+        ));
     }
     let hint = match did_you_mean(text, words.iter().copied()) {
         Some(word) => format!("did you mean \"{word}\"?"),
         None => known,
     };
-    Err(Failure::new(format!("{} is not an accepted value", shown(text)), hint))
+    Err(Failure::new(
+        format!("{} is not an accepted value", shown(text)),
+        hint,
+    ))
 }
 
 fn quoted(words: &[&str]) -> String {
-    words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(", ")
+    words
+        .iter()
+        .map(|word| format!("\"{word}\""))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

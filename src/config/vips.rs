@@ -26,7 +26,8 @@ pub struct Vip {
     pub name: String,
     /// At least one.
     pub addresses: Vec<VipAddress>,
-    /// The network interface; [`TUNNEL`] for a route. If the file has none, [`super::interfaces`] finds it on the host.
+    /// The network interface; [`TUNNEL`] for a route. If the file has none, [`super::interfaces`]
+    /// finds it on the host.
     pub interface: PerNode<String>,
     /// Which nodes serve clients.
     pub active: Active,
@@ -50,7 +51,8 @@ pub struct Vip {
     pub probe: ProbeMethod,
     /// Services and checks that change the priority.
     pub track: Vec<Track>,
-    /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
+    /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without
+    /// a group.
     pub leader: Option<String>,
     /// How long the connections of local programs continue after a planned move.
     pub drain_timeout: Duration,
@@ -63,27 +65,39 @@ pub struct Vip {
 }
 
 impl Vip {
-    /// The name of the VIP whose election decides where this one is: its own, or that of its group's leader.
+    /// The name of the VIP whose election decides where this one is: its own, or that of its
+    /// group's leader.
     pub fn elected_as(&self) -> &str {
         self.leader.as_deref().unwrap_or(&self.name)
     }
 
     /// Whether a listener at this address gets clients of the VIP.
     pub(super) fn is_served_at(&self, listen: IpAddr) -> bool {
-        self.addresses.iter().any(|address| includes(listen, address.ip))
+        self.addresses
+            .iter()
+            .any(|address| includes(listen, address.ip))
     }
 
     /// Whether any node has the priority of the address owner.
     pub(super) fn has_address_owner(&self) -> bool {
-        self.priority.nodes.values().chain(&self.priority.default).any(|priority| *priority == ADDRESS_OWNER)
+        self.priority
+            .nodes
+            .values()
+            .chain(&self.priority.default)
+            .any(|priority| *priority == ADDRESS_OWNER)
     }
 
     /// What the core of `node` needs.
     pub fn settings(&self, node: &str) -> VipSettings {
-        let track = self
-            .track
-            .iter()
-            .map(|track| (track.what, Weight { weight: track.weight, reverse: track.reverse }));
+        let track = self.track.iter().map(|track| {
+            (
+                track.what,
+                Weight {
+                    weight: track.weight,
+                    reverse: track.reverse,
+                },
+            )
+        });
         VipSettings {
             id: self.id,
             name: self.name.clone(),
@@ -128,7 +142,15 @@ pub struct Notify {
 impl Notify {
     /// Whether no command is set.
     pub fn is_empty(&self) -> bool {
-        [&self.always, &self.master, &self.backup, &self.fault, &self.stop].into_iter().all(Vec::is_empty)
+        [
+            &self.always,
+            &self.master,
+            &self.backup,
+            &self.fault,
+            &self.stop,
+        ]
+        .into_iter()
+        .all(Vec::is_empty)
     }
 }
 
@@ -164,7 +186,10 @@ pub struct Track {
 
 pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
     let (sections, known) = (file.sections(key::VIP), Known::new(file));
-    let mut vips: Vec<Vip> = sections.iter().map(|section| vip(section, &known, findings)).collect();
+    let mut vips: Vec<Vip> = sections
+        .iter()
+        .map(|section| vip(section, &known, findings))
+        .collect();
     join_groups(&mut vips, sections, findings);
     no_vrrp_by_majority(file, findings);
     not_too_many_vips(file, findings);
@@ -212,7 +237,8 @@ fn interface(section: &Section, findings: &mut Findings<'_>) -> PerNode<String> 
         return section.get(key::VIP_INTERFACE);
     }
     if section.mentions(key::VIP_INTERFACE) {
-        let message = format!("`interface` has no effect: with `announce = \"route\"` it is {TUNNEL}");
+        let message =
+            format!("`interface` has no effect: with `announce = \"route\"` it is {TUNNEL}");
         findings.lint(&section.span_of(key::VIP_INTERFACE), message, "remove it");
     }
     PerNode::all(TUNNEL.into())
@@ -233,7 +259,9 @@ fn vip_addresses(section: &Section, findings: &mut Findings<'_>) -> Vec<VipAddre
 
 /// The addresses of a VIP, from `address` and `addresses`.
 pub(super) fn positioned_addresses(vip: &Section) -> impl Iterator<Item = At<VipAddress>> {
-    vip.get_at(key::VIP_ADDRESS).into_iter().chain(vip.list_at(key::VIP_ADDRESSES))
+    vip.get_at(key::VIP_ADDRESS)
+        .into_iter()
+        .chain(vip.list_at(key::VIP_ADDRESSES))
 }
 
 fn tracks(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vec<Track> {
@@ -244,11 +272,19 @@ fn tracks(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vec<
         let check = row.get_at(key::VIP_TRACK_CHECK);
         if !row.mentions(key::VIP_TRACK_SERVICE) && !row.mentions(key::VIP_TRACK_CHECK) {
             let hint = "for example `{ service = \"myweb\", weight = 2 }`";
-            findings.absence(&row.span, "`vip.track`: an entry needs `service` or `check`", hint);
+            findings.absence(
+                &row.span,
+                "`vip.track`: an entry needs `service` or `check`",
+                hint,
+            );
         }
         if let (Some(_), Some(check)) = (&service, &check) {
             let hint = "use two entries";
-            findings.problem(&check.span, "`vip.track`: an entry has either `service` or `check`", hint);
+            findings.problem(
+                &check.span,
+                "`vip.track`: an entry has either `service` or `check`",
+                hint,
+            );
         }
         let service = service.and_then(|name| {
             seen.see(format!("service {}", name.value), &name.span, findings);
@@ -287,9 +323,14 @@ struct Known {
 impl Known {
     fn new(file: &Section) -> Self {
         let service_name = |section: &Section| Some(section.get_at(key::SERVICE_NAME)?.value);
-        let disabled =
-            file.sections(key::SERVICE).iter().filter(|section| !section.get(key::SERVICE_ENABLED));
-        let checks = file.sections(key::CHECK).iter().filter_map(|section| section.get_at(key::CHECK_NAME));
+        let disabled = file
+            .sections(key::SERVICE)
+            .iter()
+            .filter(|section| !section.get(key::SERVICE_ENABLED));
+        let checks = file
+            .sections(key::CHECK)
+            .iter()
+            .filter_map(|section| section.get_at(key::CHECK_NAME));
         Self {
             services: enabled_services(file).filter_map(service_name).collect(),
             disabled_services: disabled.filter_map(service_name).collect(),
@@ -311,10 +352,16 @@ impl Known {
                 None if self.services.contains(&name.value) => {
                     "this is a service: write `service = …`".into()
                 }
-                None if self.checks.contains(&name.value) => "this is a check: write `check = …`".into(),
+                None if self.checks.contains(&name.value) => {
+                    "this is a check: write `check = …`".into()
+                }
                 None => format!("add a `[[{what}]]` with this name"),
             };
-            findings.absence(&name.span, format!("there is no {what} {}", shown(&name.value)), hint);
+            findings.absence(
+                &name.span,
+                format!("there is no {what} {}", shown(&name.value)),
+                hint,
+            );
         }
         found
     }
@@ -322,7 +369,8 @@ impl Known {
 
 /// Gives the VIPs of a group the same rules for their elections.
 ///
-/// `sections` are those of `vips`. The leader is the first VIP by name, because the order in the file may differ between nodes.
+/// `sections` are those of `vips`. The leader is the first VIP by name, because the order in the
+/// file may differ between nodes.
 fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'_>) {
     let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, section) in sections.iter().enumerate() {
@@ -351,8 +399,11 @@ fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'
         }
         for index in members {
             let vip = &mut vips[index];
-            let others: Vec<Track> =
-                tracks.iter().filter(|track| !vip.track.contains(track)).cloned().collect();
+            let others: Vec<Track> = tracks
+                .iter()
+                .filter(|track| !vip.track.contains(track))
+                .cloned()
+                .collect();
             vip.track.extend(others);
             vip.leader = Some(leader.name.clone());
             vip.priority = leader.priority.clone();
@@ -370,17 +421,29 @@ fn check_member(vip: &Vip, leader: &Vip, section: &Section, findings: &mut Findi
     }
     if vip.placement == Placement::Spread {
         let message = "`group` and `placement = \"spread\"` exclude each other";
-        findings.problem(&section.span_of(key::VIP_PLACEMENT), message, "distribute groups with `priority`");
+        findings.problem(
+            &section.span_of(key::VIP_PLACEMENT),
+            message,
+            "distribute groups with `priority`",
+        );
     }
     for (key, differs) in [
         (key::VIP_PRIORITY.setting, vip.priority != leader.priority),
         (key::VIP_PREEMPT.setting, vip.preempt != leader.preempt),
-        (key::VIP_PREEMPT_DELAY.setting, vip.preempt_delay != leader.preempt_delay),
-        (key::VIP_PREEMPT_DAMPING.setting, vip.preempt_damping != leader.preempt_damping),
+        (
+            key::VIP_PREEMPT_DELAY.setting,
+            vip.preempt_delay != leader.preempt_delay,
+        ),
+        (
+            key::VIP_PREEMPT_DAMPING.setting,
+            vip.preempt_damping != leader.preempt_damping,
+        ),
     ] {
         if differs && section.mentions(key) {
-            let message =
-                format!("`{key}` has no effect: that of {} applies to the group", shown(&leader.name));
+            let message = format!(
+                "`{key}` has no effect: that of {} applies to the group",
+                shown(&leader.name)
+            );
             findings.lint(&section.span_of(key), message, "remove it, or set it there");
         }
     }
@@ -391,7 +454,11 @@ fn no_vrrp_by_majority(file: &Section, findings: &mut Findings<'_>) {
     if file.section(key::CLUSTER).get(key::CLUSTER_QUORUM) == QuorumKind::None {
         return;
     }
-    for vip in file.sections(key::VIP).iter().filter(|vip| vip.mentions(key::VIP_VRRP)) {
+    for vip in file
+        .sections(key::VIP)
+        .iter()
+        .filter(|vip| vip.mentions(key::VIP_VRRP))
+    {
         let message = "`vip.vrrp` excludes `quorum = \"majority\"`";
         let hint = "a VRRP neighbour needs no grants: use `quorum = \"none\"`";
         findings.problem(&vip.span_of(key::VIP_VRRP), message, hint);
@@ -401,14 +468,19 @@ fn no_vrrp_by_majority(file: &Section, findings: &mut Findings<'_>) {
 fn not_too_many_vips(file: &Section, findings: &mut Findings<'_>) {
     let vips = file.sections(key::VIP);
     if let Some(vip) = vips.get(MAX_VIPS) {
-        let message = format!("{} virtual IPs are more than the limit of {MAX_VIPS}", vips.len());
+        let message = format!(
+            "{} virtual IPs are more than the limit of {MAX_VIPS}",
+            vips.len()
+        );
         let hint = "put addresses that may move together into the `addresses` of one `[[vip]]`";
         findings.problem(&vip.span, message, hint);
     }
     let addresses: Vec<_> = vips.iter().flat_map(positioned_addresses).collect();
     if let Some(address) = addresses.get(MAX_VIP_ADDRESSES) {
-        let message =
-            format!("{} virtual addresses are more than the limit of {MAX_VIP_ADDRESSES}", addresses.len());
+        let message = format!(
+            "{} virtual addresses are more than the limit of {MAX_VIP_ADDRESSES}",
+            addresses.len()
+        );
         let hint = "distribute them over several clusters, each with its own nodes";
         findings.problem(&address.span, message, hint);
     }
@@ -416,27 +488,45 @@ fn not_too_many_vips(file: &Section, findings: &mut Findings<'_>) {
 
 fn unique_vip_addresses(file: &Section, findings: &mut Findings<'_>) {
     let mut addresses = Unique::new("virtual address");
-    for address in file.sections(key::VIP).iter().flat_map(positioned_addresses) {
+    for address in file
+        .sections(key::VIP)
+        .iter()
+        .flat_map(positioned_addresses)
+    {
         addresses.see(address.value.ip.to_string(), &address.span, findings);
     }
 }
 
-/// Both nodes would answer for a VIP that is a node's own address. Only an address owner (priority 255) may share its own.
+/// Both nodes would answer for a VIP that is a node's own address. Only an address owner
+/// (priority 255) may share its own.
 fn no_node_as_vip(file: &Section, findings: &mut Findings<'_>) {
     let cluster = file.section(key::CLUSTER);
     let nodes = cluster.get(key::CLUSTER_NODES).nodes;
     let seeds = cluster.get(key::CLUSTER_SEEDS);
-    let is_seed = |ip| seeds.iter().any(|seed| matches!(seed, Endpoint::Address(at) if at.ip() == ip));
+    let is_seed = |ip| {
+        seeds
+            .iter()
+            .any(|seed| matches!(seed, Endpoint::Address(at) if at.ip() == ip))
+    };
     for vip in file.sections(key::VIP) {
         let priority = vip.get(key::VIP_PRIORITY);
         for address in positioned_addresses(vip) {
             let ip = address.value.ip;
-            let node = nodes.iter().find(|(_, node)| **node == ip).map(|(name, _)| name.as_str());
+            let node = nodes
+                .iter()
+                .find(|(_, node)| **node == ip)
+                .map(|(name, _)| name.as_str());
             let (is_owned, of) = match node {
-                Some(node) => (priority.on(node) == Some(&ADDRESS_OWNER), format!("node {}", shown(node))),
+                Some(node) => (
+                    priority.on(node) == Some(&ADDRESS_OWNER),
+                    format!("node {}", shown(node)),
+                ),
                 None if is_seed(ip) => {
                     // Any node without an entry in `[cluster.nodes]` can have this address.
-                    let mut unnamed = priority.nodes.iter().filter(|(name, _)| !nodes.contains_key(*name));
+                    let mut unnamed = priority
+                        .nodes
+                        .iter()
+                        .filter(|(name, _)| !nodes.contains_key(*name));
                     let is_owned = priority.default == Some(ADDRESS_OWNER)
                         || unnamed.any(|(_, priority)| *priority == ADDRESS_OWNER);
                     (is_owned, "a node in `seeds`".to_owned())

@@ -142,9 +142,9 @@ pub struct Facility(pub u8);
 
 impl Word for Facility {
     const WORDS: &[&str] = &[
-        "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "auth2", "ftp",
-        "ntp", "audit", "alert", "cron2", "local0", "local1", "local2", "local3", "local4", "local5",
-        "local6", "local7",
+        "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "auth2",
+        "ftp", "ntp", "audit", "alert", "cron2", "local0", "local1", "local2", "local3", "local4",
+        "local5", "local6", "local7",
     ];
 
     fn word(self) -> &'static str {
@@ -154,7 +154,12 @@ impl Word for Facility {
 
 impl FromScalar for Facility {
     fn from_scalar(scalar: &Scalar) -> Option<Self> {
-        let Scalar::Text(text) = scalar else { return None };
-        Self::WORDS.iter().position(|word| word == text).map(|number| Self(number as u8))
+        let Scalar::Text(text) = scalar else {
+            return None;
+        };
+        Self::WORDS
+            .iter()
+            .position(|word| word == text)
+            .map(|number| Self(number as u8))
     }
 }

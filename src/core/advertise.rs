@@ -1,11 +1,12 @@
 //! When this node advertises its state, and what the advertisement contains.
 //!
-//! With N nodes the number of advertisements grows with N². In a large cluster a node advertises less often while no
-//! other node waits for it, and announces the longer interval, so that the others adapt their timeouts. It still sends
-//! every change at once, and a holder advertises at every interval.
+//! With N nodes the number of advertisements grows with N². In a large cluster a node advertises
+//! less often while no other node waits for it, and announces the longer interval, so that the
+//! others adapt their timeouts. It still sends every change at once, and a holder advertises at
+//! every interval.
 //!
-//! In a small cluster the backups advertise right after the holder. The holder's advertisement wakes all nodes anyway,
-//! and they then handle all advertisements together.
+//! In a small cluster the backups advertise right after the holder. The holder's advertisement
+//! wakes all nodes anyway, and they then handle all advertisements together.
 
 use std::time::Duration;
 
@@ -18,20 +19,23 @@ use super::timing::HOLD_RENEWAL;
 use super::transition::VipState;
 use super::vip::VipInstance;
 
-/// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an interval.
+/// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
+/// interval.
 const WAIT_FOR_HOLDER: u32 = 1;
-/// How much earlier than after an interval a backup may advertise together with the holder, in tenths of an interval.
-/// The value is low because there may be several holders.
+/// How much earlier than after an interval a backup may advertise together with the holder, in
+/// tenths of an interval. The value is low because there may be several holders.
 const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
-/// The guard opens the fence only if that gains more than this time. Usually the next grants allow a beacon within a millisecond.
+/// The guard opens the fence only if that gains more than this time. Usually the next grants allow
+/// a beacon within a millisecond.
 const FENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The schedule of this node's advertisements, and of the renewals of its holds.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Advertiser {
-    /// The interval that the advertisements announce. Longer than the configured one for a backup in a large cluster.
+    /// The interval that the advertisements announce. Longer than the configured one for a backup
+    /// in a large cluster.
     interval: Duration,
     /// The incarnation of this node's guard.
     pub(super) guard: Incarnation,
@@ -39,7 +43,8 @@ pub(super) struct Advertiser {
     pub(super) broadcast_sequence: u64,
     /// When the next regular advertisement is due.
     pub(super) advertise_at: Time,
-    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular one would be too late.
+    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular
+    /// one would be too late.
     pub(super) is_beacon_due: bool,
     /// When the fence closes without the beacon that is not sent yet.
     fence_without_beacon: Option<Time>,
@@ -49,19 +54,27 @@ pub(super) struct Advertiser {
     renew_holds_at: Time,
 }
 
-/// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a beacon keeps the fence open.
+/// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a
+/// beacon keeps the fence open.
 pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
     let fence_closes_at = now + node.timing.fence();
     let is_granted = |vip: &VipInstance| {
-        node.quorum.as_ref().is_none_or(|quorum| quorum.granted_until(vip.id(), now) >= fence_closes_at)
+        node.quorum
+            .as_ref()
+            .is_none_or(|quorum| quorum.granted_until(vip.id(), now) >= fence_closes_at)
     };
     held.peek().is_some() && held.all(is_granted)
 }
 
 impl Advertiser {
     pub(super) fn new(interval: Duration, now: Time) -> Self {
-        Self { interval, advertise_at: now, renew_holds_at: now, ..Self::default() }
+        Self {
+            interval,
+            advertise_at: now,
+            renew_holds_at: now,
+            ..Self::default()
+        }
     }
 
     /// When [`update`](Self::update) is due.
@@ -69,7 +82,8 @@ impl Advertiser {
         self.advertise_at.min(self.renew_holds_at)
     }
 
-    /// Advertises together with a holder whose advertisement has just arrived, if this node's next one is nearly due.
+    /// Advertises together with a holder whose advertisement has just arrived, if this node's next
+    /// one is nearly due.
     pub(super) fn join_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         self.holder_seen_at = Some(now);
         let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
@@ -78,9 +92,11 @@ impl Advertiser {
         }
     }
 
-    /// Whether this node advertises together with a holder. In a large cluster too many nodes would send at once.
+    /// Whether this node advertises together with a holder. In a large cluster too many nodes would
+    /// send at once.
     fn joins_holder(&self, node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
-        self.holder_seen_at.is_some_and(|at| now.since(at) < node.timing.interval * 3 / 2)
+        self.holder_seen_at
+            .is_some_and(|at| now.since(at) < node.timing.interval * 3 / 2)
             && self.interval == node.timing.interval
             && vips.iter().all(VipInstance::is_passive)
     }
@@ -96,7 +112,8 @@ impl Advertiser {
         let is_due = std::mem::take(&mut effects.advertise_now)
             || now >= self.advertise_at
             || (self.is_beacon_due && may_beacon(node, vips, now));
-        // Holds are also renewed with every beacon, because a hold has to end before the fence that the beacon opens.
+        // Holds are also renewed with every beacon, because a hold has to end before the fence that
+        // the beacon opens.
         if is_due || now >= self.renew_holds_at {
             self.renew_holds_at = now + HOLD_RENEWAL;
             renew_holds(node, vips, now, effects);
@@ -106,7 +123,8 @@ impl Advertiser {
         }
         self.is_beacon_due = !may_beacon(node, vips, now);
         if !self.is_beacon_due {
-            self.fence_without_beacon.get_or_insert(node.fence_closes_at);
+            self.fence_without_beacon
+                .get_or_insert(node.fence_closes_at);
             node.fence_closes_at = now + node.timing.fence();
         }
         self.interval = interval_to_advertise(node, vips, now);
@@ -114,9 +132,14 @@ impl Advertiser {
         self.schedule_next(node, vips, now);
     }
 
-    /// Whether a beacon goes with the advertisement that leaves now. After a pause, the grants can be too short for a planned one, or
-    /// the fence can have closed.
-    pub(super) fn take_beacon(&mut self, node: &mut NodeState, vips: &[VipInstance], now: Time) -> bool {
+    /// Whether a beacon goes with the advertisement that leaves now. After a pause, the grants can
+    /// be too short for a planned one, or the fence can have closed.
+    pub(super) fn take_beacon(
+        &mut self,
+        node: &mut NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) -> bool {
         let closes_at = self.fence_without_beacon.take();
         let is_allowed = may_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
         if let Some(closes_at) = closes_at.filter(|_| !is_allowed) {
@@ -126,7 +149,8 @@ impl Advertiser {
         is_allowed
     }
 
-    /// Keeps the regular schedule, also after an extra advertisement. Missed advertisements are not sent later.
+    /// Keeps the regular schedule, also after an extra advertisement. Missed advertisements are not
+    /// sent later.
     fn schedule_next(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         let mut interval = self.interval;
         if self.joins_holder(node, vips, now) {
@@ -147,11 +171,19 @@ impl Advertiser {
         now: Time,
     ) -> Advertisement {
         self.broadcast_sequence += 1;
-        Advertisement { broadcast_sequence: Some(self.broadcast_sequence), ..self.unicast(node, vips, now) }
+        Advertisement {
+            broadcast_sequence: Some(self.broadcast_sequence),
+            ..self.unicast(node, vips, now)
+        }
     }
 
     /// An advertisement to a single member.
-    pub(super) fn unicast(&self, node: &mut NodeState, vips: &[VipInstance], now: Time) -> Advertisement {
+    pub(super) fn unicast(
+        &self,
+        node: &mut NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) -> Advertisement {
         node.sequence += 1;
         Advertisement {
             sequence: node.sequence,
@@ -162,26 +194,42 @@ impl Advertiser {
             interval: self.interval,
             hang_timeout: node.timing.hang_timeout,
             wall_clock: 0,
-            leaving: node.stop.is_some() && vips.iter().all(|vip| vip.state() == VipState::Initialize),
+            leaving: node.stop.is_some()
+                && vips.iter().all(|vip| vip.state() == VipState::Initialize),
             guard: self.guard,
             guard_runs: node.guard_runs,
             usable_services: node.services.count_usable(),
             abilities: node.paths.abilities.clone(),
-            vips: vips.iter().map(|vip| vip.advertisement(&node.context(now))).collect(),
+            vips: vips
+                .iter()
+                .map(|vip| vip.advertisement(&node.context(now)))
+                .collect(),
             last_seen: node.members.last_seen(now),
             findings: node.paths.findings.clone(),
         }
     }
 }
 
-/// Orders the guard to continue the holds. While late voters prevent beacons, it also keeps the fence open for as long as the grants last.
+/// Orders the guard to continue the holds. While late voters prevent beacons, it also keeps the
+/// fence open for as long as the grants last.
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
     let held = vips.iter().filter(|vip| vip.is_holding());
-    let holds: Vec<_> = held.map(|vip| (vip, vip.situation(&node.context(now)).hold_end())).collect();
-    let Some(first_end) = holds.iter().map(|(_, until)| *until).min() else { return };
+    let holds: Vec<_> = held
+        .map(|vip| (vip, vip.situation(&node.context(now)).hold_end()))
+        .collect();
+    let Some(first_end) = holds.iter().map(|(_, until)| *until).min() else {
+        return;
+    };
     let opens_fence = !may_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
     for (vip, until) in holds {
-        effects.push(Output::Order(vip.id(), VipOrder::Hold { until, term: vip.term(), opens_fence }));
+        effects.push(Output::Order(
+            vip.id(),
+            VipOrder::Hold {
+                until,
+                term: vip.term(),
+                opens_fence,
+            },
+        ));
     }
     if opens_fence {
         node.fence_closes_at = first_end;
@@ -195,10 +243,16 @@ fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> D
         return interval;
     }
     let others = node.members.alive_or_suspect(now).count();
-    let factor = u32::try_from(others.div_ceil(node.settings.small_cluster_peers.max(1))).unwrap_or(u32::MAX);
+    let factor = u32::try_from(others.div_ceil(node.settings.small_cluster_peers.max(1)))
+        .unwrap_or(u32::MAX);
     let longer = interval * factor.clamp(1, LONGEST_INTERVAL);
-    // Where a majority votes, a node claims a VIP only if recent advertisements show that a majority receives it (R15).
-    if node.quorum.is_some() { longer.min(node.timing.grant() / 5).max(interval) } else { longer }
+    // Where a majority votes, a node claims a VIP only if recent advertisements show that a
+    // majority receives it (R15).
+    if node.quorum.is_some() {
+        longer.min(node.timing.grant() / 5).max(interval)
+    } else {
+        longer
+    }
 }
 
 #[cfg(test)]
@@ -207,8 +261,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        Core, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation, Settings,
-        VipAdvertisement, VipId, VipSettings, ideal_answer,
+        Core, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation,
+        Settings, VipAdvertisement, VipId, VipSettings, ideal_answer,
     };
 
     const VIP: VipId = VipId(1);
@@ -231,7 +285,11 @@ mod tests {
             hang_timeout: Duration::from_millis(250),
             vips: vec![VipAdvertisement {
                 vip: VIP,
-                state: if is_holder { VipState::Active } else { VipState::Backup },
+                state: if is_holder {
+                    VipState::Active
+                } else {
+                    VipState::Backup
+                },
                 effective_priority: 50,
                 term: u32::from(is_holder),
                 backends_reached_ago: Some(Duration::ZERO),
@@ -289,7 +347,14 @@ mod tests {
             };
             let now = Time::from_nanos(1_000_000_000);
             let mut core = Core::new(settings, now);
-            core.handle(Input::Link { vip: VIP, state: LinkState::Up, mac: Mac::default() }, now);
+            core.handle(
+                Input::Link {
+                    vip: VIP,
+                    state: LinkState::Up,
+                    mac: Mac::default(),
+                },
+                now,
+            );
             let others = (1..count).chain([HOLDER]).collect();
             Self {
                 core,
@@ -308,11 +373,17 @@ mod tests {
                 if step % 100 == 0 {
                     self.sent.clear();
                 }
-                if (self.now - self.offset).as_nanos().is_multiple_of(100_000_000) {
+                if (self.now - self.offset)
+                    .as_nanos()
+                    .is_multiple_of(100_000_000)
+                {
                     self.sequence += 1;
                     for other in self.others.clone() {
                         let is_holder = other == HOLDER && self.has_holder;
-                        self.receive(other, Message::Advertisement(advertisement(self.sequence, is_holder)));
+                        self.receive(
+                            other,
+                            Message::Advertisement(advertisement(self.sequence, is_holder)),
+                        );
                     }
                 }
                 self.now = self.now + Duration::from_millis(10);
@@ -341,7 +412,9 @@ mod tests {
         fn carry_out_outputs(&mut self) {
             while let Some(output) = self.core.poll_output() {
                 match output {
-                    Output::Advertise(advertisement) => self.sent.push((self.now, advertisement.interval)),
+                    Output::Advertise(advertisement) => {
+                        self.sent.push((self.now, advertisement.interval))
+                    }
                     other => {
                         if let Some(input) = ideal_answer(&other) {
                             self.core.handle(input, self.now);
@@ -352,7 +425,11 @@ mod tests {
         }
 
         fn longest_silence(&self) -> Duration {
-            self.sent.windows(2).map(|two| two[1].0.since(two[0].0)).max().unwrap_or(Duration::MAX)
+            self.sent
+                .windows(2)
+                .map(|two| two[1].0.since(two[0].0))
+                .max()
+                .unwrap_or(Duration::MAX)
         }
     }
 
@@ -361,8 +438,17 @@ mod tests {
         for (others, intervals) in [(2, 1), (10, 1), (11, 2), (25, 3), (100, 5)] {
             let mut backup = Backup::with_others(others);
             backup.run_for(3);
-            assert_eq!(backup.longest_silence(), INTERVAL * intervals, "{others} other nodes");
-            assert!(backup.sent.iter().all(|(_, interval)| *interval == INTERVAL * intervals));
+            assert_eq!(
+                backup.longest_silence(),
+                INTERVAL * intervals,
+                "{others} other nodes"
+            );
+            assert!(
+                backup
+                    .sent
+                    .iter()
+                    .all(|(_, interval)| *interval == INTERVAL * intervals)
+            );
         }
     }
 
@@ -373,8 +459,15 @@ mod tests {
             backup.offset = offset;
             backup.run_for(3);
             let is_with_holder = |at: Time| (at - offset).as_nanos().is_multiple_of(100_000_000);
-            assert!(backup.sent.iter().all(|(at, _)| is_with_holder(*at)), "{offset:?}: {:?}", backup.sent);
-            assert_eq!((backup.sent.len(), backup.longest_silence()), (10, INTERVAL));
+            assert!(
+                backup.sent.iter().all(|(at, _)| is_with_holder(*at)),
+                "{offset:?}: {:?}",
+                backup.sent
+            );
+            assert_eq!(
+                (backup.sent.len(), backup.longest_silence()),
+                (10, INTERVAL)
+            );
             let (last, _) = backup.sent[9];
             backup.others.clear();
             backup.run_for(1);
@@ -388,16 +481,29 @@ mod tests {
         backup.run_for(3);
         assert_eq!(backup.longest_silence(), INTERVAL * 4);
         backup.sent.clear();
-        let resignation = Resignation { id: 1, vip: VIP, term: 1, successor: Some(MemberId(ME)) };
+        let resignation = Resignation {
+            id: 1,
+            vip: VIP,
+            term: 1,
+            successor: Some(MemberId(ME)),
+        };
         backup.receive(HOLDER, Message::Resignation(resignation));
         backup.has_holder = false;
-        let (_, interval) = *backup.sent.last().expect("a node that acquires a VIP advertises at once");
+        let (_, interval) = *backup
+            .sent
+            .last()
+            .expect("a node that acquires a VIP advertises at once");
         assert_eq!(interval, INTERVAL);
         let started_at = backup.now;
         backup.run_for(1);
         assert_eq!(backup.core.vips()[0].state(), VipState::Active);
         assert!(backup.sent[0].0.since(started_at) <= INTERVAL);
         assert!(backup.longest_silence() <= INTERVAL);
-        assert!(backup.sent.iter().all(|(_, interval)| *interval == INTERVAL));
+        assert!(
+            backup
+                .sent
+                .iter()
+                .all(|(_, interval)| *interval == INTERVAL)
+        );
     }
 }

@@ -1,21 +1,24 @@
 //! Which VIPs a round of the control loop decides.
 //!
-//! Nearly all inputs repeat what is known: each member advertises the same state, and the guard confirms each renewal of a hold. So a VIP
-//! in a stable state *rests*, and rounds skip it until one of these *wakes* it:
+//! Nearly all inputs repeat what is known: each member advertises the same state, and the guard
+//! confirms each renewal of a hold. So a VIP in a stable state *rests*, and rounds skip it until
+//! one of these *wakes* it:
 //!
 //! * an input about this VIP, or an advertisement in which its entry has changed
 //! * a change of what all VIPs share, for example the health of a backend, or the state of a member
 //! * its own deadline, or the end of its rest, which lasts for a second at most
 //!
-//! Skipping can't break a promise of `PROTOCOL.md`: for the election of that VIP it is the same as a pause. The simulator also checks that
-//! a round has the same outputs as one that decides all VIPs.
+//! Skipping can't break a promise of `PROTOCOL.md`: for the election of that VIP it is the same as
+//! a pause. The simulator also checks that a round has the same outputs as one that decides all
+//! VIPs.
 
 use std::time::Duration;
 
 use super::round::LONGEST_SLEEP;
 use super::time::Time;
 
-/// After a change, each round decides the VIP for this time. One decision can lead to the next, for example in a group.
+/// After a change, each round decides the VIP for this time. One decision can lead to the next, for
+/// example in a group.
 const SETTLING_TIME: Duration = LONGEST_SLEEP;
 
 /// When each VIP needs a decision. VIPs are given by their position in the configuration.
@@ -54,31 +57,55 @@ impl Agenda {
     }
 
     pub(super) fn wake_all(&mut self, now: Time) {
-        self.entries.iter_mut().for_each(|entry| entry.rests_until = Time::ZERO);
+        self.entries
+            .iter_mut()
+            .for_each(|entry| entry.rests_until = Time::ZERO);
         (self.woken_at, self.rests_until) = (now, Time::ZERO);
     }
 
     /// The VIPs that need a decision, in their order.
     pub(super) fn due(&self, now: Time) -> Vec<usize> {
-        let entries = if now < self.rests_until { &[] } else { &self.entries[..] };
-        (0..entries.len()).filter(|vip| now >= entries[*vip].rests_until).collect()
+        let entries = if now < self.rests_until {
+            &[]
+        } else {
+            &self.entries[..]
+        };
+        (0..entries.len())
+            .filter(|vip| now >= entries[*vip].rests_until)
+            .collect()
     }
 
-    /// Records the results of a round: for each decided VIP, until when it can rest, and its deadline.
-    pub(super) fn record(&mut self, decided: impl Iterator<Item = (usize, Time, Option<Time>)>, now: Time) {
+    /// Records the results of a round: for each decided VIP, until when it can rest, and its
+    /// deadline.
+    pub(super) fn record(
+        &mut self,
+        decided: impl Iterator<Item = (usize, Time, Option<Time>)>,
+        now: Time,
+    ) {
         for (vip, rests_until, deadline) in decided {
             let entry = &mut self.entries[vip];
             if entry.deadline.is_some_and(|at| now >= at) {
                 entry.woken_at = now;
             }
             let has_settled = now >= entry.woken_at.max(self.woken_at) + SETTLING_TIME;
-            // A regular round comes before the deadline, which has usually moved by then. That saves a wake-up.
-            let before_deadline = deadline.map_or(rests_until, |at| rests_until.min(at - LONGEST_SLEEP));
-            entry.rests_until = if has_settled { before_deadline } else { Time::ZERO };
+            // A regular round comes before the deadline, which has usually moved by then. That
+            // saves a wake-up.
+            let before_deadline =
+                deadline.map_or(rests_until, |at| rests_until.min(at - LONGEST_SLEEP));
+            entry.rests_until = if has_settled {
+                before_deadline
+            } else {
+                Time::ZERO
+            };
             entry.deadline = deadline;
             self.decisions += 1;
         }
-        self.rests_until = self.entries.iter().map(|entry| entry.rests_until).min().unwrap_or(now);
+        self.rests_until = self
+            .entries
+            .iter()
+            .map(|entry| entry.rests_until)
+            .min()
+            .unwrap_or(now);
         self.deadline = self.entries.iter().filter_map(|entry| entry.deadline).min();
     }
 

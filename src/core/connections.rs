@@ -1,12 +1,15 @@
 //! Open connections, as far as the election and the advertisements depend on them.
 //!
-//! With `forward = "kernel"` every node has copies of all connections. A node that starts or returns gets them in a *transfer*.
-//! If it took a VIP during the transfer, it would reset connections. So:
+//! With `forward = "kernel"` every node has copies of all connections. A node that starts or
+//! returns gets them in a *transfer*. If it took a VIP during the transfer, it would reset
+//! connections. So:
 //!
 //! * A starting node is not ready until it has the connections of all holders.
-//! * A holder hands a VIP only to a node that has confirmed its connections, unless the holder stops or fails.
+//! * A holder hands a VIP only to a node that has confirmed its connections, unless the holder
+//!   stops or fails.
 //!
-//! Both waits end when no transfer makes progress for 5 s: the other node may have a configuration without such a service.
+//! Both waits end when no transfer makes progress for 5 s: the other node may have a configuration
+//! without such a service.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,7 +27,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Transfers {
     /// The nodes whose connections have arrived.
     pub received: BTreeSet<IpAddr>,
-    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set again.
+    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set
+    /// again.
     pub confirmed: BTreeSet<IpAddr>,
     /// Increases while a transfer makes progress.
     pub progress: u64,
@@ -39,13 +43,15 @@ pub(super) struct TransferWait {
     pending: BTreeSet<IpAddr>,
     /// When the wait for them ends; `None` if it has ended.
     ends_at: Option<Time>,
-    /// Those of `pending` for which the wait has ended. The transfers of others don't start it again.
+    /// Those of `pending` for which the wait has ended. The transfers of others don't start it
+    /// again.
     given_up: BTreeSet<IpAddr>,
 }
 
 impl TransferWait {
     pub(super) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
-        let progress = |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
+        let progress =
+            |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
         if progress(&transfers) != progress(&self.transfers) {
             self.ends_at = Some(now + STALL_TIMEOUT);
         }
@@ -53,10 +59,20 @@ impl TransferWait {
     }
 
     pub(super) fn update(&mut self, members: &Members, now: Time) {
-        let Some(Transfers { received, confirmed, .. }) = &self.transfers else { return };
-        let peers = members.alive_or_suspect(now).map(|(_, member)| member.address());
-        let pending: BTreeSet<IpAddr> =
-            peers.filter(|peer| !received.contains(peer) || !confirmed.contains(peer)).collect();
+        let Some(Transfers {
+            received,
+            confirmed,
+            ..
+        }) = &self.transfers
+        else {
+            return;
+        };
+        let peers = members
+            .alive_or_suspect(now)
+            .map(|(_, member)| member.address());
+        let pending: BTreeSet<IpAddr> = peers
+            .filter(|peer| !received.contains(peer) || !confirmed.contains(peer))
+            .collect();
         if !pending.is_subset(&self.pending) {
             self.ends_at = Some(now + STALL_TIMEOUT);
         }
@@ -69,16 +85,24 @@ impl TransferWait {
 
     /// Whether this node still waits for the connections of a holder.
     pub(super) fn is_receiving(&self, members: &Members, now: Time) -> bool {
-        let Some(transfers) = &self.transfers else { return false };
+        let Some(transfers) = &self.transfers else {
+            return false;
+        };
         members.alive_or_suspect(now).any(|(_, member)| {
-            let is_holder = member.advertisement().vips.iter().any(|vip| vip.state == VipState::Active);
+            let is_holder = member
+                .advertisement()
+                .vips
+                .iter()
+                .any(|vip| vip.state == VipState::Active);
             is_holder && self.is_waiting_for(member, &transfers.received)
         })
     }
 
     /// Whether a member still has to confirm this node's connections.
     pub(super) fn is_sending_to(&self, member: &Member) -> bool {
-        self.transfers.as_ref().is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))
+        self.transfers
+            .as_ref()
+            .is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))
     }
 
     fn is_waiting_for(&self, member: &Member, complete: &BTreeSet<IpAddr>) -> bool {

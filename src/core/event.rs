@@ -16,17 +16,34 @@ use super::services::{Advice, ResolvedAddress, VerdictChange};
 use super::time::Time;
 use super::transition::{Cause, Transition, Verdict};
 
-/// An event for the core. Ids that the settings don't have are ignored: a reload may have removed them.
+/// An event for the core. Ids that the settings don't have are ignored: a reload may have removed
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
+#[allow(
+    missing_docs,
+    reason = "the description of a variant covers its obvious fields"
+)]
 #[allow(clippy::large_enum_variant, reason = "most inputs are advertisements")]
 pub enum Input {
     /// An authenticated message from another member. `age`: how long it has waited in the socket.
-    Received { from: MemberId, address: IpAddr, incarnation: Incarnation, message: Message, age: Duration },
+    Received {
+        from: MemberId,
+        address: IpAddr,
+        incarnation: Incarnation,
+        message: Message,
+        age: Duration,
+    },
     /// The guard of a member's dead daemon resigned on its behalf.
-    GuardResigned { of: MemberId, resignation: Resignation },
+    GuardResigned {
+        of: MemberId,
+        resignation: Resignation,
+    },
     /// The lookup of a backend's configured name has found these addresses.
-    Resolved { backend: BackendId, name: String, addresses: Vec<ResolvedAddress> },
+    Resolved {
+        backend: BackendId,
+        name: String,
+        addresses: Vec<ResolvedAddress>,
+    },
     /// The result of a backend's health check.
     HealthChecked {
         backend: BackendId,
@@ -35,7 +52,12 @@ pub enum Input {
         success: bool,
     },
     /// The same result as several times before. It is not urgent, so it can have waited since `at`.
-    HealthRepeated { backend: BackendId, address: Option<SocketAddr>, success: bool, at: Time },
+    HealthRepeated {
+        backend: BackendId,
+        address: Option<SocketAddr>,
+        success: bool,
+        at: Time,
+    },
     /// The result of a `[[check]]` command.
     CommandChecked { check: CheckId, success: bool },
     /// The number in the file of a `[[check]]`. The check succeeds with 0.
@@ -48,15 +70,26 @@ pub enum Input {
         verdicts: Vec<Verdict>,
     },
     /// An operator override, given on this node or on another one.
-    Override { target: OverrideTarget, entry: Override },
+    Override {
+        target: OverrideTarget,
+        entry: Override,
+    },
     /// This node has the state that its peers had before it started.
     Synced,
-    /// The transfers of forwarded connections have changed. `None` without a service that the kernel forwards.
+    /// The transfers of forwarded connections have changed. `None` without a service that the
+    /// kernel forwards.
     Transfers(Option<Transfers>),
     /// A client's connection to a backend failed, or takes much longer than usual.
-    ConnectFailed { backend: BackendId, address: SocketAddr },
+    ConnectFailed {
+        backend: BackendId,
+        address: SocketAddr,
+    },
     /// The report of the agent at one address of a backend.
-    Advised { backend: BackendId, address: SocketAddr, advice: Advice },
+    Advised {
+        backend: BackendId,
+        address: SocketAddr,
+        advice: Advice,
+    },
     /// A service's listeners started or stopped accepting connections.
     Listening { service: ServiceId, listening: bool },
     /// The result of [`Output::CountConnections`].
@@ -76,7 +109,8 @@ pub enum Input {
         vip: VipId,
         /// Repeats the time in the order.
         requested_at: Time,
-        /// The machines that have just sent such a probe for the VIP themselves: they are about to use the address.
+        /// The machines that have just sent such a probe for the VIP themselves: they are about to
+        /// use the address.
         competitors: Vec<Mac>,
     },
     /// Another machine answered an ARP or ND probe for a VIP, or claimed the address.
@@ -87,25 +121,35 @@ pub enum Input {
         by_ip: bool,
     },
     /// The state of a VIP's interface.
-    Link { vip: VipId, state: LinkState, mac: Mac },
-    /// Whether this node reaches other machines on a VIP's network. Not reported before the first result.
+    Link {
+        vip: VipId,
+        state: LinkState,
+        mac: Mac,
+    },
+    /// Whether this node reaches other machines on a VIP's network. Not reported before the first
+    /// result.
     Neighbour {
         vip: VipId,
-        /// A machine that isn't a member, and from which a packet has just arrived. `None` if no machine answers.
+        /// A machine that isn't a member, and from which a packet has just arrived. `None` if no
+        /// machine answers.
         address: Option<IpAddr>,
     },
     /// Whether a gateway on a VIP's interface answers. `None` if it has none.
     Gateway { vip: VipId, answers: Option<bool> },
     /// The new result of the check with this number in [`Output::CheckPaths`].
-    PathChecked { number: u64, outcome: paths::Outcome },
+    PathChecked {
+        number: u64,
+        outcome: paths::Outcome,
+    },
     /// This machine's routes and its conntrack table, about once a second.
     Host(paths::Host),
     /// The proxy's clients: about once a second, and in each round while a path check fails.
     Clients(paths::Clients),
-    /// An operator moves a VIP here from a machine outside the cluster: acquire it although its address is in use. Ignored if a
-    /// member holds or claims it.
+    /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
+    /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
-    /// While a VIP is offered, this node releases it when another machine announces the address, instead of defending it.
+    /// While a VIP is offered, this node releases it when another machine announces the address,
+    /// instead of defending it.
     Offer { vip: VipId, is_offered: bool },
     /// This node has another address of its own.
     OwnAddress(IpAddr),
@@ -113,16 +157,19 @@ pub enum Input {
     GuardIncarnation(Incarnation),
     /// Whether a guard has started and takes orders.
     GuardRuns(bool),
-    /// The guard has installed the fence, which is open only until the holds end. A beacon has to follow before.
+    /// The guard has installed the fence, which is open only until the holds end. A beacon has to
+    /// follow before.
     FenceInstalled,
     /// The process has paused for about this time.
     Paused(Duration),
-    /// The node is stopping: hand over every VIP and acquire none. A second request ends the draining.
+    /// The node is stopping: hand over every VIP and acquire none. A second request ends the
+    /// draining.
     Shutdown,
 }
 
 impl Input {
-    /// False for the frequent inputs. The code that records one of them wakes the VIPs that it concerns.
+    /// False for the frequent inputs. The code that records one of them wakes the VIPs that it
+    /// concerns.
     pub(super) fn always_concerns_all_vips(&self) -> bool {
         !matches!(
             self,
@@ -174,9 +221,13 @@ impl LinkState {
 
 /// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
+#[allow(
+    missing_docs,
+    reason = "the description of a variant covers its obvious fields"
+)]
 pub enum Output {
-    /// Send the advertisement to every known member, and as a beacon over the VIPs' interfaces while this node holds any.
+    /// Send the advertisement to every known member, and as a beacon over the VIPs' interfaces
+    /// while this node holds any.
     Advertise(Advertisement),
     /// Send a message to one member.
     Send { to: MemberId, message: Message },
@@ -184,18 +235,29 @@ pub enum Output {
     Order(VipId, VipOrder),
     /// The guard needs the new [`shares`](crate::VipInstance::shares) of a VIP.
     SharesChanged { vip: VipId },
-    /// Count the open connections to the addresses of a VIP, and then reset some. [`Input::ConnectionsCounted`] has the number.
-    CountConnections { vip: VipId, reset: crate::guard::Reset },
+    /// Count the open connections to the addresses of a VIP, and then reset some.
+    /// [`Input::ConnectionsCounted`] has the number.
+    CountConnections {
+        vip: VipId,
+        reset: crate::guard::Reset,
+    },
     /// Cut the connections of a service, or of all, to the addresses of a draining VIP.
-    CutConnections { vip: VipId, service: Option<ServiceId> },
+    CutConnections {
+        vip: VipId,
+        service: Option<ServiceId>,
+    },
     /// Run these path checks from now on. One whose number is known continues.
     CheckPaths(BTreeMap<u64, paths::Check>),
-    /// The guard should try to reach this machine on a VIP's network, because another node reaches it.
+    /// The guard should try to reach this machine on a VIP's network, because another node reaches
+    /// it.
     TryNeighbour { vip: VipId, address: IpAddr },
     /// The usable addresses of the backends or their shares have changed.
     PoolsChanged,
     /// The verdict on a backend has changed.
-    BackendChanged { backend: BackendId, change: VerdictChange },
+    BackendChanged {
+        backend: BackendId,
+        change: VerdictChange,
+    },
     /// Pause a backend's health checks, or resume them at once.
     PauseHealthChecks { backend: BackendId, pause: bool },
     /// An operator override was new to this node and has to reach all members.

@@ -1,25 +1,34 @@
 //! Ids of nodes, VIPs, services, backends and checks.
 //!
-//! An id is the hash of a name (`wire::ids`). It is the same on every node, and stays the same after a reload.
+//! An id is the hash of a name (`wire::ids`). It is the same on every node, and stays the same
+//! after a reload.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
 /// A node of the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct MemberId(pub u64);
 
 /// A VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct VipId(pub u64);
 
 /// A proxied service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct ServiceId(pub u64);
 
 /// A backend of one service. A backend with the same name in another service has another id.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct BackendId(pub u64);
 
 /// A `[[check]]`.
@@ -38,7 +47,11 @@ impl PortId {
             IpAddr::V6(ip) => ip.to_bits(),
         };
         let parts = [(ip >> 64) as u64, ip as u64, address.port().into()];
-        Self(parts.into_iter().fold(hash(service.0), |sum, part| hash(sum ^ part)) as u32)
+        Self(
+            parts
+                .into_iter()
+                .fold(hash(service.0), |sum, part| hash(sum ^ part)) as u32,
+        )
     }
 }
 

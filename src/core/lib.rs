@@ -1,21 +1,27 @@
-//! The decisions of one node: which VIPs it holds, which backends it uses, and what it sends to the other nodes.
+//! The decisions of one node: which VIPs it holds, which backends it uses, and what it sends to the
+//! other nodes.
 //!
-//! The core is pure: it uses no clock, socket, thread, randomness or logging. In each [round] of the control loop the driver passes
-//! all inputs to [`Core::record`], calls [`Core::decide`] once, and carries out the outputs that [`Core::poll_output`] returns. The same
-//! inputs at the same times give the same outputs, so that tests can simulate thousands of clusters.
+//! The core is pure: it uses no clock, socket, thread, randomness or logging. In each [round] of
+//! the control loop the driver passes all inputs to [`Core::record`], calls [`Core::decide`] once,
+//! and carries out the outputs that [`Core::poll_output`] returns. The same inputs at the same
+//! times give the same outputs, so that tests can simulate thousands of clusters.
 //!
 //! `PROTOCOL.md` in this directory specifies the election. Read it first.
 //!
 //! # Terms
 //!
-//! * **Guard**: the privileged process on the same node that adds and removes the addresses of VIPs.
-//! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the core renews it.
+//! * **Guard**: the privileged process on the same node that adds and removes the addresses of
+//!   VIPs.
+//! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the
+//!   core renews it.
 //! * **Term**: the number of a hold. Unlike Raft's term, it doesn't order holders.
 //! * **Claim**: a node's announcement that it is about to order a hold.
 //! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
 //! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
-//! * **Ring**: the daisy chain of the nodes that have connections of a VIP. Each passes the packets of other connections to the next one.
-//! * **Grant**: a member's vote for a holder, for a limited time. Only needed with `quorum = "majority"`.
+//! * **Ring**: the daisy chain of the nodes that have connections of a VIP. Each passes the packets
+//!   of other connections to the next one.
+//! * **Grant**: a member's vote for a holder, for a limited time. Only needed with
+//!   `quorum = "majority"`.
 //!
 //! # Modules
 //!
@@ -71,11 +77,12 @@ pub use self::event::{Claimant, Input, LinkState, Output};
 pub use self::ids::{BackendId, CheckId, MemberId, PortId, ServiceId, VipId};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::message::{
-    Abilities, Advertisement, Findings, Grant, Holder, Incarnation, LastSeen, Mac, Message, Objection,
-    PathFailure, RequestedVip, Resignation, VipAdvertisement, VoteRequest,
+    Abilities, Advertisement, Findings, Grant, Holder, Incarnation, LastSeen, Mac, Message,
+    Objection, PathFailure, RequestedVip, Resignation, VipAdvertisement, VoteRequest,
 };
 pub use self::overrides::{
-    AdminState, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, OverridesFull, Stamp,
+    AdminState, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, OverridesFull,
+    Stamp,
 };
 pub use self::policy::{Candidacy, Contribution, Damping};
 pub use self::reason::Reason;
@@ -85,8 +92,8 @@ pub use self::services::{
     Advice, Backend, CheckResult, Endpoint, Health, ResolvedAddress, Service, VerdictChange,
 };
 pub use self::settings::{
-    BackendAddress, BackendSettings, CheckSettings, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod,
-    ServiceSettings, Settings, Tracked, VipSettings, Weight,
+    BackendAddress, BackendSettings, CheckSettings, PathCheckSettings, Placement, PreemptPolicy,
+    ProbeMethod, ServiceSettings, Settings, Tracked, VipSettings, Weight,
 };
 pub use self::time::Time;
 pub use self::transition::{Cause, Phases, Transition, Verdict, VipState};
@@ -145,10 +152,10 @@ impl Core {
 
     /// Applies new settings. The node and its kind of quorum have to be the same.
     ///
-    /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are gone.
-    /// Services, backends and checks keep their state by id.
-    /// New priorities, weights and preempt policies take effect with the next decision.
-    /// The health of a backend with another address is unknown until the next check, like that of a new one.
+    /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
+    /// gone. Services, backends and checks keep their state by id. New priorities, weights and
+    /// preempt policies take effect with the next decision. The health of a backend with another
+    /// address is unknown until the next check, like that of a new one.
     pub fn reload(&mut self, settings: Settings, now: Time) {
         let mut before: BTreeMap<_, _> = self.vips.drain(..).map(|vip| (vip.id(), vip)).collect();
         for settings in self.node.reload(settings, now) {
@@ -179,32 +186,49 @@ impl Core {
         self.decide(now);
     }
 
-    /// Passes an input to the part that it concerns. Most consequences wait for [`decide`](Self::decide). `now` never goes back.
+    /// Passes an input to the part that it concerns. Most consequences wait for
+    /// [`decide`](Self::decide). `now` never goes back.
     pub fn record(&mut self, input: Input, now: Time) {
         self.has_news = true;
         self.effects.wakes_all_vips |= input.always_concerns_all_vips();
         let Self { node, effects, .. } = self;
         match input {
-            Input::Received { from, address, incarnation, message, age } => {
+            Input::Received {
+                from,
+                address,
+                incarnation,
+                message,
+                age,
+            } => {
                 self.receive(from, address, incarnation, message, now - age, now);
             }
-            Input::GuardResigned { of, resignation } => self.receive_guard_resignation(of, resignation, now),
+            Input::GuardResigned { of, resignation } => {
+                self.receive_guard_resignation(of, resignation, now)
+            }
 
             Input::Held { vip, until } => self.record_hold(vip, until, now),
             Input::Released { vip } => self.with_vip(vip, now, VipInstance::released),
             Input::HoldLost { vip, cause } => {
                 self.with_vip(vip, now, |vip, context| vip.hold_lost(cause, context));
             }
-            Input::AddressProbed { vip, requested_at, competitors } => {
+            Input::AddressProbed {
+                vip,
+                requested_at,
+                competitors,
+            } => {
                 self.with_vip(vip, now, |vip, context| {
                     vip.address_probed(requested_at, &competitors, context);
                 });
             }
             Input::AddressAnswered { vip, mac, by_ip } => {
-                self.with_vip(vip, now, |vip, context| vip.address_answered(mac, by_ip, context));
+                self.with_vip(vip, now, |vip, context| {
+                    vip.address_answered(mac, by_ip, context)
+                });
             }
             Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
-            Input::Offer { vip, is_offered } => self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered),
+            Input::Offer { vip, is_offered } => {
+                self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered)
+            }
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| vip.record_count(connections));
@@ -212,10 +236,14 @@ impl Core {
             Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
             Input::Reached { vip, is_reached } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.membership.is_reached = Some(is_reached));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.membership.is_reached = Some(is_reached)
+                });
             }
             Input::Neighbour { vip, address } => {
-                self.with_vip(vip, now, |vip, _| vip.candidate.reach.record_neighbour(address, now));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.candidate.reach.record_neighbour(address, now)
+                });
             }
             Input::Gateway { vip, answers } => {
                 effects.publish_change();
@@ -246,7 +274,9 @@ impl Core {
                 Arc::make_mut(&mut node.settings).address = address;
                 effects.publish_change();
             }
-            Input::GuardIncarnation(guard) => (self.advertiser.guard, effects.advertise_now) = (guard, true),
+            Input::GuardIncarnation(guard) => {
+                (self.advertiser.guard, effects.advertise_now) = (guard, true)
+            }
             Input::GuardRuns(runs) => {
                 (node.guard_runs, effects.advertise_now) = (runs, true);
                 // A new guard has to renew the address lifetimes of the draining VIPs at once.
@@ -260,22 +290,50 @@ impl Core {
                 self.advertiser.is_beacon_due = true;
             }
 
-            Input::Resolved { backend, name, addresses } => {
-                node.services.record_addresses(backend, &name, &addresses, effects);
+            Input::Resolved {
+                backend,
+                name,
+                addresses,
+            } => {
+                node.services
+                    .record_addresses(backend, &name, &addresses, effects);
             }
-            Input::HealthChecked { backend, address, success } => {
-                node.services.record_health_check(backend, address, success, now, effects);
+            Input::HealthChecked {
+                backend,
+                address,
+                success,
+            } => {
+                node.services
+                    .record_health_check(backend, address, success, now, effects);
                 self.effects.advertise_now |= success && self.is_lost_by_holder(backend, now);
             }
-            Input::HealthRepeated { backend, address, success, at } => {
-                node.services.record_health_check(backend, address, success, at, effects);
+            Input::HealthRepeated {
+                backend,
+                address,
+                success,
+                at,
+            } => {
+                node.services
+                    .record_health_check(backend, address, success, at, effects);
             }
-            Input::Advised { backend, address, advice } => {
-                node.services.record_advice(backend, address, advice, effects);
+            Input::Advised {
+                backend,
+                address,
+                advice,
+            } => {
+                node.services
+                    .record_advice(backend, address, advice, effects);
             }
-            Input::ConnectFailed { backend, address } => node.services.eject(backend, address, effects),
-            Input::HealthViews { member, service, verdicts } => {
-                node.services.record_views(member, service, &verdicts, effects);
+            Input::ConnectFailed { backend, address } => {
+                node.services.eject(backend, address, effects)
+            }
+            Input::HealthViews {
+                member,
+                service,
+                verdicts,
+            } => {
+                node.services
+                    .record_views(member, service, &verdicts, effects);
             }
             Input::Listening { service, listening } => {
                 effects.revision += 1;
@@ -288,7 +346,8 @@ impl Core {
                 node.services.record_check(check, success, None, effects);
             }
             Input::FileChecked { check, number } => {
-                node.services.record_check(check, number == 0, Some(number), effects);
+                node.services
+                    .record_check(check, number == 0, Some(number), effects);
             }
 
             Input::Override { target, entry } => {
@@ -303,16 +362,23 @@ impl Core {
     }
 
     fn record_hold(&mut self, vip: VipId, until: Time, now: Time) {
-        let Some(index) = self.vip_index(vip) else { return };
+        let Some(index) = self.vip_index(vip) else {
+            return;
+        };
         // A renewal only moves a deadline into the future, so the VIP continues to rest.
         if !self.vips[index].election.extend_hold(until) {
-            self.in_election(vip, now, |election, situation| election.hold_confirmed(until, situation));
+            self.in_election(vip, now, |election, situation| {
+                election.hold_confirmed(until, situation)
+            });
         }
     }
 
     fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
-        let Some(index) = self.vip_index(vip) else { return };
-        let any_link = |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+        let Some(index) = self.vip_index(vip) else {
+            return;
+        };
+        let any_link =
+            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
         let (had_link, before) = (any_link(&self.vips), self.vips[index].link());
         self.vips[index].candidate.link = Some(state);
         self.vips[index].candidate.mac = mac;
@@ -322,11 +388,13 @@ impl Core {
         }
         let services = &mut self.node.services;
         if had_link && any_link(&self.vips) {
-            // During a round the node isn't ready anyway: it has just started, or all its links have returned together.
+            // During a round the node isn't ready anyway: it has just started, or all its links
+            // have returned together.
             if before.obstacle().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.reach.suspect_loss(now);
             }
-            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon known.
+            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon
+            // known.
             services.request_checks();
         } else {
             // The earlier results say nothing about the backends that this node reaches now.
@@ -358,13 +426,18 @@ impl Core {
             self.node.services.slow_start_deadline(),
             self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
-        deadlines.into_iter().flatten().fold(self.advertiser.deadline(), Time::min)
+        deadlines
+            .into_iter()
+            .flatten()
+            .fold(self.advertiser.deadline(), Time::min)
     }
 
-    /// Derives the consequences of everything that is recorded, as of `now`. Each step uses the results of the steps before it.
+    /// Derives the consequences of everything that is recorded, as of `now`. Each step uses the
+    /// results of the steps before it.
     ///
-    /// All messages and reports that had arrived by `now` have to be recorded (R1 of `PROTOCOL.md`). So the caller takes this time *before*
-    /// it reads them, and it can be earlier than that of the last input.
+    /// All messages and reports that had arrived by `now` have to be recorded (R1 of
+    /// `PROTOCOL.md`). So the caller takes this time *before* it reads them, and it can be earlier
+    /// than that of the last input.
     pub fn decide(&mut self, now: Time) {
         self.has_news = false;
         let previous = std::mem::replace(&mut self.decided_at, now);
@@ -381,18 +454,27 @@ impl Core {
         }
         self.request_votes(now);
         self.send_resignations(now);
-        self.advertiser.update(&mut self.node, &self.vips, now, &mut self.effects);
+        self.advertiser
+            .update(&mut self.node, &self.vips, now, &mut self.effects);
         self.send_replies(now);
     }
 
-    /// Decides the VIPs at these positions, and those that depend on them: the rest of their groups, and a spread VIP that has to move.
+    /// Decides the VIPs at these positions, and those that depend on them: the rest of their
+    /// groups, and a spread VIP that has to move.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
-        let leaders: BTreeSet<VipId> = due.iter().filter_map(|at| self.vips[*at].settings().leader).collect();
+        let leaders: BTreeSet<VipId> = due
+            .iter()
+            .filter_map(|at| self.vips[*at].settings().leader)
+            .collect();
         if !leaders.is_empty() {
             let mut grouped = Vec::new();
             for (index, vip) in self.vips.iter_mut().enumerate() {
-                if vip.settings().leader.is_some_and(|leader| leaders.contains(&leader)) {
+                if vip
+                    .settings()
+                    .leader
+                    .is_some_and(|leader| leaders.contains(&leader))
+                {
                     let holder = vip.holder(&context);
                     grouped.push((&mut vip.candidate, holder));
                     due.push(index);
@@ -400,10 +482,15 @@ impl Core {
             }
             group::update(grouped, &context);
         }
-        let is_spread = |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
+        let is_spread =
+            |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
         let mut rebalance = None;
         if due.iter().any(|at| is_spread(&&self.vips[*at])) {
-            let spread = self.vips.iter().filter(is_spread).map(|vip| (&vip.candidate, &vip.election));
+            let spread = self
+                .vips
+                .iter()
+                .filter(is_spread)
+                .map(|vip| (&vip.candidate, &vip.election));
             rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
             due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
         }
@@ -411,18 +498,28 @@ impl Core {
         due.dedup();
         for index in &due {
             self.with_vip_at(*index, now, |vip, context| {
-                vip.update(rebalance.filter(|(id, _)| *id == vip.id()).map(|(_, target)| target), context);
+                vip.update(
+                    rebalance
+                        .filter(|(id, _)| *id == vip.id())
+                        .map(|(_, target)| target),
+                    context,
+                );
             });
             let vip = &self.vips[*index];
             if let Some(quorum) = &mut self.node.quorum {
                 let intent = vip.election.intent();
-                let term = vip.term().saturating_add((intent == Intent::Acquire).into());
+                let term = vip
+                    .term()
+                    .saturating_add((intent == Intent::Acquire).into());
                 quorum.set_intent(vip.id(), intent, term, now);
             }
         }
         let context = self.node.context(now);
         let decided = due.into_iter().map(|at| (at, &self.vips[at]));
-        self.agenda.record(decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(now))), now);
+        self.agenda.record(
+            decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(now))),
+            now,
+        );
     }
 
     /// Adapts the path checks to the holders, and passes their results to the policy.
@@ -449,12 +546,19 @@ impl Core {
         }
     }
 
-    /// Applies the operator overrides to this node, its VIPs and its backends, if one of them is new or has expired.
+    /// Applies the operator overrides to this node, its VIPs and its backends, if one of them is
+    /// new or has expired.
     fn apply_overrides(&mut self, now: Time) {
         if self.apply_overrides_at.is_none_or(|at| now < at) {
             return;
         }
-        let NodeState { overrides, admin_state, services, settings, .. } = &mut self.node;
+        let NodeState {
+            overrides,
+            admin_state,
+            services,
+            settings,
+            ..
+        } = &mut self.node;
         (self.apply_overrides_at, self.effects.wakes_all_vips) = (overrides.deadline(now), true);
         *admin_state = overrides.node(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
@@ -473,14 +577,24 @@ impl Core {
     }
 
     /// Wakes a VIP, runs `step` on its record, and carries out the actions that follow.
-    fn with_vip(&mut self, vip: VipId, now: Time, step: impl FnOnce(&mut VipInstance, &Context<'_>)) {
+    fn with_vip(
+        &mut self,
+        vip: VipId,
+        now: Time,
+        step: impl FnOnce(&mut VipInstance, &Context<'_>),
+    ) {
         if let Some(index) = self.vip_index(vip) {
             self.agenda.wake(index, now);
             self.with_vip_at(index, now, step);
         }
     }
 
-    fn with_vip_at(&mut self, index: usize, now: Time, step: impl FnOnce(&mut VipInstance, &Context<'_>)) {
+    fn with_vip_at(
+        &mut self,
+        index: usize,
+        now: Time,
+        step: impl FnOnce(&mut VipInstance, &Context<'_>),
+    ) {
         let vip = &mut self.vips[index];
         let (summary, was_holding) = (vip.advertised_summary(), vip.is_holding());
         step(vip, &self.node.context(now));
@@ -491,7 +605,13 @@ impl Core {
         let new_hold_end = vip.hold_until().filter(|_| !was_holding);
         for output in vip.outputs.drain(..) {
             // One reply has the state of all VIPs.
-            let is_query = matches!(output, Output::Send { message: Message::Query, .. });
+            let is_query = matches!(
+                output,
+                Output::Send {
+                    message: Message::Query,
+                    ..
+                }
+            );
             if !is_query || !self.effects.outputs.contains(&output) {
                 self.effects.push(output);
             }
@@ -501,9 +621,19 @@ impl Core {
             self.outbox.broadcast(resignation, &self.node.members, now);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
-            // The guard has opened the fence of this VIP for the length of its hold. One that has already ended affects no other VIP.
-            let holds_others = self.vips.iter().filter(|vip| vip.is_holding()).nth(1).is_some();
-            self.node.fence_closes_at = if holds_others { self.node.fence_closes_at.min(end) } else { end };
+            // The guard has opened the fence of this VIP for the length of its hold. One that has
+            // already ended affects no other VIP.
+            let holds_others = self
+                .vips
+                .iter()
+                .filter(|vip| vip.is_holding())
+                .nth(1)
+                .is_some();
+            self.node.fence_closes_at = if holds_others {
+                self.node.fence_closes_at.min(end)
+            } else {
+                end
+            };
         }
     }
 
@@ -521,7 +651,10 @@ impl Core {
 
     /// Whether the process can end: every VIP is released, and every resignation acknowledged.
     pub fn is_stopped(&self) -> bool {
-        let has_released = self.vips.iter().all(|vip| vip.state() == VipState::Initialize);
+        let has_released = self
+            .vips
+            .iter()
+            .all(|vip| vip.state() == VipState::Initialize);
         self.node.stop.is_some() && has_released && self.outbox.is_empty()
     }
 
@@ -542,19 +675,25 @@ impl Core {
 
     /// Whether this node can have only some of a VIP's addresses.
     pub fn is_partial(&self, vip: VipId) -> bool {
-        self.vip(vip).is_some_and(|vip| vip.link() == LinkState::Partial)
+        self.vip(vip)
+            .is_some_and(|vip| vip.link() == LinkState::Partial)
     }
 
     /// Whether this node would take a VIP over, but another machine still answers for the address.
     pub fn is_address_answered(&self, vip: VipId) -> bool {
-        self.vip(vip).is_some_and(|vip| vip.election.is_address_answered())
+        self.vip(vip)
+            .is_some_and(|vip| vip.election.is_address_answered())
     }
 
     /// Whether this node holds a VIP, and all path checks of it or of its group fail.
     pub fn fails_path_checks(&self, vip: VipId) -> bool {
-        let leader =
-            self.vip(vip).filter(|vip| vip.is_holding()).map(|own| own.settings().leader.unwrap_or(vip));
-        leader.and_then(|leader| self.vip(leader)).is_some_and(|vip| vip.candidate.path.fails_since.is_some())
+        let leader = self
+            .vip(vip)
+            .filter(|vip| vip.is_holding())
+            .map(|own| own.settings().leader.unwrap_or(vip));
+        leader
+            .and_then(|leader| self.vip(leader))
+            .is_some_and(|vip| vip.candidate.path.fails_since.is_some())
     }
 
     /// This node's path checks.
@@ -562,21 +701,30 @@ impl Core {
         &self.node.paths
     }
 
-    /// Why a node holds a VIP or doesn't, if it is eligible. With the rest of a delay of the failback, or zero.
-    /// `None` if the node doesn't advertise the VIP. For a group, its leader counts.
+    /// Why a node holds a VIP or doesn't, if it is eligible. With the rest of a delay of the
+    /// failback, or zero. `None` if the node doesn't advertise the VIP. For a group, its leader
+    /// counts.
     pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
         let vip = self.vip(vip)?.settings().leader.unwrap_or(vip);
         let advertised = |id| match self.members().advertised(id, vip) {
             _ if id == self.node.settings.me => self.advertised(vip, now),
             theirs => theirs.copied(),
         };
-        let holder = self.holder(vip, now).and_then(|id| Some((id, advertised(id)?)));
-        let eligible =
-            self.members().candidates(vip, now).map(|(.., vip)| *vip).chain(self.advertised(vip, now));
-        let best =
-            eligible.filter(|vip| vip.state != VipState::Initialize).map(|vip| vip.effective_priority).max();
+        let holder = self
+            .holder(vip, now)
+            .and_then(|id| Some((id, advertised(id)?)));
+        let eligible = self
+            .members()
+            .candidates(vip, now)
+            .map(|(.., vip)| *vip)
+            .chain(self.advertised(vip, now));
+        let best = eligible
+            .filter(|vip| vip.state != VipState::Initialize)
+            .map(|vip| vip.effective_priority)
+            .max();
         let holder = holder.as_ref().map(|(id, vip)| (*id, vip));
-        let (reason, seconds) = policy::reason_of(node, &advertised(node)?, holder, best.unwrap_or_default());
+        let (reason, seconds) =
+            policy::reason_of(node, &advertised(node)?, holder, best.unwrap_or_default());
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
@@ -594,9 +742,12 @@ impl Core {
         Some(self.vip(vip)?.advertisement(&self.node.context(now)))
     }
 
-    /// What each tracked service and check contributes to this node's candidacy for a VIP, in the file's order.
+    /// What each tracked service and check contributes to this node's candidacy for a VIP, in the
+    /// file's order.
     pub fn contributions(&self, vip: VipId) -> impl Iterator<Item = Contribution> {
-        self.vip(vip).into_iter().flat_map(|vip| vip.candidate.contributions(&self.node.services, false))
+        self.vip(vip)
+            .into_iter()
+            .flat_map(|vip| vip.candidate.contributions(&self.node.services, false))
     }
 
     /// The other nodes.
@@ -604,14 +755,20 @@ impl Core {
         &self.node.members
     }
 
-    /// The addresses of the nodes with which this one exchanges connections. A node that leaves still sends its last ones.
+    /// The addresses of the nodes with which this one exchanges connections. A node that leaves
+    /// still sends its last ones.
     pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
         let is_running = |member: &&Member| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => true,
             MemberState::Left => now < member.suspect_at(),
             MemberState::Dead => false,
         };
-        self.members().iter().map(|(_, member)| member).filter(is_running).map(Member::address).collect()
+        self.members()
+            .iter()
+            .map(|(_, member)| member)
+            .filter(is_running)
+            .map(Member::address)
+            .collect()
     }
 
     /// The votes, if a majority has to agree.
@@ -659,8 +816,9 @@ impl Core {
         &self.node.overrides
     }
 
-    /// Changes whenever the plan of the path checks or the values in gossip can have changed. Only changes that come with time alone are left
-    /// out, for example that a silent member counts as dead.
+    /// Changes whenever the plan of the path checks or the values in gossip can have changed. Only
+    /// changes that come with time alone are left out, for example that a silent member counts as
+    /// dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
     }

@@ -13,17 +13,25 @@ use super::transition::{Cause, Verdict, VipState};
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
 pub(crate) const ADDRESS_OWNER: u8 = 255;
 
-/// A random number that a process draws at its start. It distinguishes a restarted node from the one before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+/// A random number that a process draws at its start. It distinguishes a restarted node from the
+/// one before.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Incarnation(pub [u8; 16]);
 
 /// A MAC address. All zeros if there is none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Mac(pub [u8; 6]);
 
 /// A message from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(clippy::large_enum_variant, reason = "nearly every message is an advertisement")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every message is an advertisement"
+)]
 pub enum Message {
     /// The sender's state.
     Advertisement(Advertisement),
@@ -44,8 +52,8 @@ pub enum Message {
 pub struct Advertisement {
     /// Increases with every advertisement of an incarnation, to any recipient.
     pub sequence: u64,
-    /// Increases with every advertisement that is sent to all members, so that a gap shows packet loss. `None` if it is
-    /// sent to one member, or as a beacon.
+    /// Increases with every advertisement that is sent to all members, so that a gap shows packet
+    /// loss. `None` if it is sent to one member, or as a beacon.
     pub broadcast_sequence: Option<u64>,
     /// The sender's name.
     pub name: String,
@@ -57,8 +65,8 @@ pub struct Advertisement {
     pub interval: Duration,
     /// How long the sender may be silent before it counts as dead.
     pub hang_timeout: Duration,
-    /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall clock and sets 0; the
-    /// driver sets the time when it sends the advertisement.
+    /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall
+    /// clock and sets 0; the driver sets the time when it sends the advertisement.
     pub wall_clock: u64,
     /// The sender is stopping. This is its last advertisement.
     pub leaving: bool,
@@ -81,9 +89,11 @@ pub struct Advertisement {
 /// What a node was seen to do, for the comparison with other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Abilities {
-    /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0 to 2.
+    /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
+    /// to 2.
     pub default_routes: u8,
-    /// The node has an established TCP connection on port 179. Only measured if a VIP has `announce = "route"`.
+    /// The node has an established TCP connection on port 179. Only measured if a VIP has
+    /// `announce = "route"`.
     pub has_bgp_session: bool,
     /// The node's ports that other nodes have last found closed. `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
@@ -98,7 +108,8 @@ pub struct Abilities {
 /// The results of a node's path checks, by the member that they concern.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Findings {
-    /// The closed ports of each member whose ports the node checks. `None` until all checks have a result.
+    /// The closed ports of each member whose ports the node checks. `None` until all checks have a
+    /// result.
     pub closed_ports: Vec<(MemberId, Option<BTreeSet<PortId>>)>,
     /// The checks through a VIP that fail, also those on whose ports clients are served.
     pub failed_checks: Vec<(MemberId, PortId)>,
@@ -111,11 +122,14 @@ pub struct VipAdvertisement {
     pub vip: VipId,
     /// `Active` only while the kernel has the address.
     pub state: VipState,
-    /// The node is about to acquire the VIP. No other node may begin to do so (R6 of `PROTOCOL.md`).
+    /// The node is about to acquire the VIP. No other node may begin to do so (R6 of
+    /// `PROTOCOL.md`).
     pub claims: bool,
-    /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank wait (R4).
+    /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank
+    /// wait (R4).
     pub address_answered: bool,
-    /// Increases with every new holder. A node that acquires the VIP takes the highest term it has seen, plus one.
+    /// Increases with every new holder. A node that acquires the VIP takes the highest term it has
+    /// seen, plus one.
     pub term: u32,
     /// How long the node has held the VIP; zero if it doesn't. It is sent in tenths of a second.
     pub held_for: Duration,
@@ -124,7 +138,8 @@ pub struct VipAdvertisement {
     /// The MAC address with which the node answers for the VIP.
     pub mac: Mac,
 
-    /// The node knows that an operator or the VIP's group pins the VIP to it. This and the next four fields are the node's rank.
+    /// The node knows that an operator or the VIP's group pins the VIP to it. This and the next
+    /// four fields are the node's rank.
     pub pinned: bool,
     /// Set if the node has handed the VIP over because it failed the path checks.
     pub path_failure: Option<PathFailure>,
@@ -132,23 +147,26 @@ pub struct VipAdvertisement {
     pub is_worse: bool,
     /// The effective priority.
     pub effective_priority: u8,
-    /// The node's position in the VIP's own order of the nodes, the highest first. 0 unless VIPs are spread.
+    /// The node's position in the VIP's own order of the nodes, the highest first. 0 unless VIPs
+    /// are spread.
     pub position: u16,
 
     /// Why the node doesn't replace a living holder of lower priority; `None` if it does.
     pub restraint: Option<Reason>,
-    /// The node has just started, or is isolated. Worse nodes that start together with it leave the VIP to it.
+    /// The node has just started, or is isolated. Worse nodes that start together with it leave the
+    /// VIP to it.
     pub starting: bool,
     /// How many backends of the services that the VIP tracks the node reaches.
     pub reached_backends: u16,
-    /// How long ago the node last reached a backend of each service that the VIP tracks. `None` if one of them has no
-    /// usable backend.
+    /// How long ago the node last reached a backend of each service that the VIP tracks. `None` if
+    /// one of them has no usable backend.
     pub backends_reached_ago: Option<Duration>,
     /// A machine on the VIP's network that the node reaches. Other members don't count.
     pub neighbour: Option<IpAddr>,
     /// Whether a gateway on the VIP's interface answers. `None` if it has none.
     pub reaches_gateway: Option<bool>,
-    /// The node is in the VIP's ring: clients may be connected through it. The holder sets this only with `active = "all"`.
+    /// The node is in the VIP's ring: clients may be connected through it. The holder sets this
+    /// only with `active = "all"`.
     pub in_ring: bool,
     /// The node gets a share of the new connections. Only with `active = "all"`.
     pub serves: bool,
@@ -207,8 +225,8 @@ pub struct Holder {
     pub term: u32,
 }
 
-/// The last advertisement that a node has received from a member. Nodes also learn the addresses of new members from it,
-/// long before gossip delivers them.
+/// The last advertisement that a node has received from a member. Nodes also learn the addresses of
+/// new members from it, long before gossip delivers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastSeen {
     /// The member.

@@ -1,4 +1,5 @@
-//! The state that all VIPs of a node share. Their state machines read it, and only the core changes it.
+//! The state that all VIPs of a node share. Their state machines read it, and only the core changes
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,9 @@ impl NodeState {
             vip_count: vips.len(),
             started_at: now,
             members: Members::default(),
-            quorum: settings.majority_of.map(|nodes| Quorum::new(settings.me, nodes, vip_ids, timing, now)),
+            quorum: settings
+                .majority_of
+                .map(|nodes| Quorum::new(settings.me, nodes, vip_ids, timing, now)),
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             services,
@@ -117,10 +120,18 @@ impl NodeState {
 
     /// Continues slow starts, removes expired members, and updates the readiness.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
-        let Self { members, services, transfers, .. } = self;
+        let Self {
+            members,
+            services,
+            transfers,
+            ..
+        } = self;
         services.update(now, effects);
         for (member, address) in members.remove_expired(now) {
-            services.list.iter_mut().for_each(|service| service.remove_views(member));
+            services
+                .list
+                .iter_mut()
+                .for_each(|service| service.remove_views(member));
             effects.push(Output::MemberRemoved { member, address });
             effects.wakes_all_vips = true;
         }
@@ -130,7 +141,11 @@ impl NodeState {
             round_complete: services.is_round_complete(),
             is_receiving: transfers.is_receiving(members, now),
             peers_seen: members.iter().len(),
-            peers_ready: if self.readiness.has_just_started(now) { members.count_ready() } else { 0 },
+            peers_ready: if self.readiness.has_just_started(now) {
+                members.count_ready()
+            } else {
+                0
+            },
             peers_gone: members.all_gone(now),
             peers_lost: members.all_lost(now),
             backends_reached: services.reaches_backend(),
@@ -144,11 +159,17 @@ impl NodeState {
         effects.wakes_all_vips |= obstacle != self.readiness.obstacle();
     }
 
-    /// The first moment after `time` at which all VIPs need a decision without an input: a member has been silent for long enough, or
-    /// the fence closes.
+    /// The first moment after `time` at which all VIPs need a decision without an input: a member
+    /// has been silent for long enough, or the fence closes.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
-        let timeouts = self.members.iter().flat_map(|(_, member)| member.timeouts());
-        timeouts.chain([self.fence_closes_at]).filter(|at| time < *at).min()
+        let timeouts = self
+            .members
+            .iter()
+            .flat_map(|(_, member)| member.timeouts());
+        timeouts
+            .chain([self.fence_closes_at])
+            .filter(|at| time < *at)
+            .min()
     }
 
     /// Records that the guard has removed the addresses of a VIP.
@@ -160,12 +181,20 @@ impl NodeState {
     }
 
     pub(crate) fn context(&self, now: Time) -> Context<'_> {
-        Context { now, node: self, me: self.settings.me, members: &self.members }
+        Context {
+            now,
+            node: self,
+            me: self.settings.me,
+            members: &self.members,
+        }
     }
 
     /// An operator who asks a second time does not want to wait for connections.
     pub(crate) fn record_stop_request(&mut self, now: Time) {
-        let stop = self.stop.get_or_insert(Stop { since: now, cuts_at: now + LONGEST_STOP });
+        let stop = self.stop.get_or_insert(Stop {
+            since: now,
+            cuts_at: now + LONGEST_STOP,
+        });
         if now.since(stop.since) > SIGNAL_TIME {
             stop.cuts_at = Time::ZERO;
         }

@@ -1,5 +1,5 @@
-//! When the commands of `notify` run. They can move an address at a provider or start a program, so the last run has to be the
-//! one for the present state, and has to succeed.
+//! When the commands of `notify` run. They can move an address at a provider or start a program, so
+//! the last run has to be the one for the present state, and has to succeed.
 //!
 //! | reason | the commands run |
 //! |---|---|
@@ -20,9 +20,11 @@ pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
 const AFTER_CONFLICT: Duration = OUTDATED_TIME.saturating_add(Duration::from_millis(500));
 /// The first and the longest pause after a failure.
 const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The first and the longest pause while the path checks fail. The commands may only send mail, and a firewall may be the cause.
+/// The first and the longest pause while the path checks fail. The commands may only send mail, and
+/// a firewall may be the cause.
 const PATH_PAUSES: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(3600));
-/// A node that is ready has this time to become a candidate: the first results of its checks may be missing.
+/// A node that is ready has this time to become a candidate: the first results of its checks may be
+/// missing.
 const FIRST_RESULTS: Duration = Duration::from_secs(2);
 /// The start of a node is over after this time, even if it isn't ready.
 const LONGEST_START: Duration = Duration::from_secs(10);
@@ -72,15 +74,32 @@ impl Retry {
 impl Schedule {
     /// Records that the commands for a transition have begun.
     pub fn record_transition(&mut self, transition: &Transition) {
-        let Transition { vip, at, cause, term, .. } = *transition;
-        self.0.insert(vip, Runs { running: Some(at), cause: Some(cause), term, ..Runs::default() });
+        let Transition {
+            vip,
+            at,
+            cause,
+            term,
+            ..
+        } = *transition;
+        self.0.insert(
+            vip,
+            Runs {
+                running: Some(at),
+                cause: Some(cause),
+                term,
+                ..Runs::default()
+            },
+        );
     }
 
     /// Records that commands have ended. False if later ones have replaced them.
     pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
-        let is_latest =
-            |runs: &&mut Runs| (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause));
-        let Some(runs) = self.0.get_mut(&transition.vip).filter(is_latest) else { return false };
+        let is_latest = |runs: &&mut Runs| {
+            (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause))
+        };
+        let Some(runs) = self.0.get_mut(&transition.vip).filter(is_latest) else {
+            return false;
+        };
         runs.running = None;
         if has_failed {
             runs.after_failure.postpone(FAILURE_PAUSES, now);
@@ -99,8 +118,15 @@ impl Schedule {
 
     /// Lets failed commands run again at once, because a reload may have corrected them.
     pub fn retry_now(&mut self, now: Time) {
-        for runs in self.0.values_mut().filter(|runs| runs.after_failure.due_at.is_some()) {
-            runs.after_failure = Retry { due_at: Some(now), pause: Duration::ZERO };
+        for runs in self
+            .0
+            .values_mut()
+            .filter(|runs| runs.after_failure.due_at.is_some())
+        {
+            runs.after_failure = Retry {
+                due_at: Some(now),
+                pause: Duration::ZERO,
+            };
         }
     }
 
@@ -111,30 +137,58 @@ impl Schedule {
 
     /// The VIPs for which a run is still owed, with its cause. A new daemon gets them.
     pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
-        let is_owed =
-            |runs: &Runs| runs.fault_at.or(runs.after_failure.due_at).or(runs.after_conflict).is_some();
+        let is_owed = |runs: &Runs| {
+            runs.fault_at
+                .or(runs.after_failure.due_at)
+                .or(runs.after_conflict)
+                .is_some()
+        };
         let owed = self.0.iter().filter(move |(_, runs)| is_owed(runs));
         owed.map(|(vip, runs)| (*vip, runs.cause.unwrap_or(Cause::Ineligible)))
     }
 
-    /// Continues the work of an old daemon, which has run all commands except the [`owed`](Self::owed) ones.
+    /// Continues the work of an old daemon, which has run all commands except the
+    /// [`owed`](Self::owed) ones.
     pub fn restore(&mut self, owed: &BTreeMap<VipId, Cause>, core: &Core, now: Time) {
         for vip in core.vips() {
             let cause = owed.get(&vip.id()).copied();
-            let after_failure = Retry { due_at: cause.map(|_| now), pause: Duration::ZERO };
+            let after_failure = Retry {
+                due_at: cause.map(|_| now),
+                pause: Duration::ZERO,
+            };
             let term = vip.term().max(core.members().highest_term(vip.id()));
-            self.0.insert(vip.id(), Runs { cause, after_failure, term, ..Runs::default() });
+            self.0.insert(
+                vip.id(),
+                Runs {
+                    cause,
+                    after_failure,
+                    term,
+                    ..Runs::default()
+                },
+            );
         }
     }
 
     /// The runs that are due. They count as begun.
     pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
         let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
-        self.0.retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
-        let due = core.vips().iter().filter(|vip| notifies(vip)).filter_map(|vip| {
-            let first = || Runs { fault_at: Some(now + LONGEST_START), term: vip.term(), ..Runs::default() };
-            self.0.entry(vip.id()).or_insert_with(first).take_due(vip, core, now)
-        });
+        self.0
+            .retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
+        let due = core
+            .vips()
+            .iter()
+            .filter(|vip| notifies(vip))
+            .filter_map(|vip| {
+                let first = || Runs {
+                    fault_at: Some(now + LONGEST_START),
+                    term: vip.term(),
+                    ..Runs::default()
+                };
+                self.0
+                    .entry(vip.id())
+                    .or_insert_with(first)
+                    .take_due(vip, core, now)
+            });
         due.collect()
     }
 }
@@ -185,6 +239,9 @@ impl Runs {
             term: vip.term(),
             phases: None,
         };
-        Some(Repetition { transition, is_after_failure })
+        Some(Repetition {
+            transition,
+            is_after_failure,
+        })
     }
 }

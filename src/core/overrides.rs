@@ -1,8 +1,10 @@
-//! Operator overrides: drained or paused backends and nodes, weights, and VIPs that are pinned to a node.
+//! Operator overrides: drained or paused backends and nodes, weights, and VIPs that are pinned to a
+//! node.
 //!
-//! Every node stores all overrides and passes them on, so they survive as long as one node runs. Of two
-//! overrides for the same target and kind the one with the later stamp applies, also if it arrives first. So all nodes
-//! that have received the same overrides agree. Overrides don't affect health.
+//! Every node stores all overrides and passes them on, so they survive as long as one node runs. Of
+//! two overrides for the same target and kind the one with the later stamp applies, also if it
+//! arrives first. So all nodes that have received the same overrides agree. Overrides don't affect
+//! health.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +14,8 @@ use strum::{EnumString, IntoStaticStr, VariantArray};
 use super::ids::MemberId;
 use super::time::Time;
 
-/// The maximum number of overrides. All of them have to fit into a node's gossip state with its other values, and a peer must
-/// not be able to fill the memory.
+/// The maximum number of overrides. All of them have to fit into a node's gossip state with its
+/// other values, and a peer must not be able to fill the memory.
 const MAX_OVERRIDES: usize = 100;
 
 /// All overrides, one for each target and kind.
@@ -101,7 +103,8 @@ pub enum AdminState {
     /// In use while it is healthy.
     #[default]
     Ready,
-    /// A backend gets no new connections, a node holds no VIP. Open connections and health checks continue.
+    /// A backend gets no new connections, a node holds no VIP. Open connections and health checks
+    /// continue.
     Drain,
     /// As `Drain`, but without health checks.
     Maint,
@@ -130,7 +133,8 @@ pub struct Override {
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: Stamp,
-    /// When the override expires, in milliseconds since the Unix epoch, for nodes that receive it later.
+    /// When the override expires, in milliseconds since the Unix epoch, for nodes that receive it
+    /// later.
     pub expires_unix_ms: Option<u64>,
     /// That moment on this node's monotonic clock, which does not jump when the wall clock is set.
     pub expires_at: Option<Time>,
@@ -141,8 +145,13 @@ pub struct Override {
 pub struct OverridesFull;
 
 impl Overrides {
-    /// Stores an override. Returns `false` if a later one is stored already. There is no room if all stored ones are in force.
-    pub fn apply(&mut self, target: OverrideTarget, entry: Override) -> Result<bool, OverridesFull> {
+    /// Stores an override. Returns `false` if a later one is stored already. There is no room if
+    /// all stored ones are in force.
+    pub fn apply(
+        &mut self,
+        target: OverrideTarget,
+        entry: Override,
+    ) -> Result<bool, OverridesFull> {
         let key = (target, entry.value.kind());
         match self.entries.get(&key) {
             Some(known) if known.stamp >= entry.stamp => return Ok(false),
@@ -153,7 +162,8 @@ impl Overrides {
         Ok(true)
     }
 
-    /// Removes the oldest override that no longer changes anything, if it is older than `stamp`. All nodes remove the same one.
+    /// Removes the oldest override that no longer changes anything, if it is older than `stamp`.
+    /// All nodes remove the same one.
     fn make_room(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
         let is_over = |entry: &Override| {
             let is_default = matches!(
@@ -162,36 +172,58 @@ impl Overrides {
                     | OverrideValue::Weight(None)
                     | OverrideValue::Holder(None)
             );
-            is_default || entry.expires_unix_ms.is_some_and(|at| at <= stamp.milliseconds)
+            is_default
+                || entry
+                    .expires_unix_ms
+                    .is_some_and(|at| at <= stamp.milliseconds)
         };
-        // One for a single service can replace an earlier one for all services, and the other way round.
+        // One for a single service can replace an earlier one for all services, and the other way
+        // round.
         let hides_another = |target: &OverrideTarget, entry: &Override| {
             self.entries.iter().any(|((other, kind), earlier)| {
                 *kind == entry.value.kind()
                     && earlier.stamp < entry.stamp
-                    && target.backend().is_some_and(|backend| other.backend() == Some(backend))
+                    && target
+                        .backend()
+                        .is_some_and(|backend| other.backend() == Some(backend))
             })
         };
         let removable = self.entries.iter().filter(|((target, _), entry)| {
             entry.stamp < stamp && is_over(entry) && !hides_another(target, entry)
         });
-        let oldest = removable.min_by_key(|(_, entry)| entry.stamp).map(|(key, _)| key.clone());
+        let oldest = removable
+            .min_by_key(|(_, entry)| entry.stamp)
+            .map(|(key, _)| key.clone());
         self.entries.remove(&oldest.ok_or(OverridesFull)?);
         Ok(())
     }
 
-    /// A stamp for a new override. It is later than all known stamps, even if the wall clock was set back.
+    /// A stamp for a new override. It is later than all known stamps, even if the wall clock was
+    /// set back.
     pub fn stamp(&self, wall_clock: u64, writer: MemberId) -> Stamp {
-        let latest = self.entries.values().map(|entry| entry.stamp.milliseconds).max().unwrap_or(0);
-        Stamp { milliseconds: wall_clock.max(latest.saturating_add(1)), writer }
+        let latest = self
+            .entries
+            .values()
+            .map(|entry| entry.stamp.milliseconds)
+            .max()
+            .unwrap_or(0);
+        Stamp {
+            milliseconds: wall_clock.max(latest.saturating_add(1)),
+            writer,
+        }
     }
 
-    /// The state and the weight of a backend. Overrides for one service and for all services apply equally; the later
-    /// one counts.
+    /// The state and the weight of a backend. Overrides for one service and for all services apply
+    /// equally; the later one counts.
     pub fn backend(&self, service: &str, backend: &str, now: Time) -> (AdminState, Option<u16>) {
         let targets = [
-            OverrideTarget::Backend { service: service.into(), backend: backend.into() },
-            OverrideTarget::Everywhere { backend: backend.into() },
+            OverrideTarget::Backend {
+                service: service.into(),
+                backend: backend.into(),
+            },
+            OverrideTarget::Everywhere {
+                backend: backend.into(),
+            },
         ];
         let weight = match self.latest(&targets, OverrideKind::Weight, now) {
             Some(OverrideValue::Weight(weight)) => weight,
@@ -207,7 +239,11 @@ impl Overrides {
 
     /// The node to which a VIP is pinned.
     pub fn pin(&self, vip: &str, now: Time) -> Option<MemberId> {
-        match self.latest(&[OverrideTarget::Vip { vip: vip.into() }], OverrideKind::Holder, now) {
+        match self.latest(
+            &[OverrideTarget::Vip { vip: vip.into() }],
+            OverrideKind::Holder,
+            now,
+        ) {
             Some(OverrideValue::Holder(holder)) => holder,
             _none => None,
         }
@@ -215,12 +251,18 @@ impl Overrides {
 
     /// All overrides, including expired ones.
     pub fn iter(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
-        self.entries.iter().map(|((target, _), entry)| (target, entry))
+        self.entries
+            .iter()
+            .map(|((target, _), entry)| (target, entry))
     }
 
     /// When the next override expires.
     pub fn deadline(&self, now: Time) -> Option<Time> {
-        self.entries.values().filter_map(|entry| entry.expires_at).filter(|at| *at > now).min()
+        self.entries
+            .values()
+            .filter_map(|entry| entry.expires_at)
+            .filter(|at| *at > now)
+            .min()
     }
 
     fn state(&self, targets: &[OverrideTarget], now: Time) -> AdminState {
@@ -230,12 +272,22 @@ impl Overrides {
         }
     }
 
-    /// The value of the latest override for any of these targets, unless it has expired. An expired override still
-    /// replaces the earlier ones, so it stays stored.
-    fn latest(&self, targets: &[OverrideTarget], kind: OverrideKind, now: Time) -> Option<OverrideValue> {
-        let entries = targets.iter().filter_map(|target| self.entries.get(&(target.clone(), kind)));
+    /// The value of the latest override for any of these targets, unless it has expired. An expired
+    /// override still replaces the earlier ones, so it stays stored.
+    fn latest(
+        &self,
+        targets: &[OverrideTarget],
+        kind: OverrideKind,
+        now: Time,
+    ) -> Option<OverrideValue> {
+        let entries = targets
+            .iter()
+            .filter_map(|target| self.entries.get(&(target.clone(), kind)));
         let latest = entries.max_by_key(|entry| entry.stamp)?;
-        latest.expires_at.is_none_or(|at| now < at).then_some(latest.value)
+        latest
+            .expires_at
+            .is_none_or(|at| now < at)
+            .then_some(latest.value)
     }
 }
 
@@ -248,13 +300,19 @@ mod tests {
     use super::*;
 
     fn web1() -> OverrideTarget {
-        OverrideTarget::Backend { service: "myweb".into(), backend: "web1".into() }
+        OverrideTarget::Backend {
+            service: "myweb".into(),
+            backend: "web1".into(),
+        }
     }
 
     fn set_state(state: AdminState, milliseconds: u64, writer: u64) -> Override {
         Override {
             value: OverrideValue::State(state),
-            stamp: Stamp { milliseconds, writer: MemberId(writer) },
+            stamp: Stamp {
+                milliseconds,
+                writer: MemberId(writer),
+            },
             expires_unix_ms: None,
             expires_at: None,
         }
@@ -275,14 +333,20 @@ mod tests {
 
     #[test]
     fn the_override_with_the_latest_stamp_applies_in_any_order_of_arrival() {
-        let (early, late) = (set_state(AdminState::Drain, 1, 9), set_state(AdminState::Ready, 2, 1));
+        let (early, late) = (
+            set_state(AdminState::Drain, 1, 9),
+            set_state(AdminState::Ready, 2, 1),
+        );
         assert_eq!(state_after(&[early, late]), AdminState::Ready);
         assert_eq!(state_after(&[late, early]), AdminState::Ready);
     }
 
     #[test]
     fn of_two_simultaneous_overrides_all_nodes_apply_the_same_one() {
-        let (a, b) = (set_state(AdminState::Drain, 5, 1), set_state(AdminState::Ready, 5, 2));
+        let (a, b) = (
+            set_state(AdminState::Drain, 5, 1),
+            set_state(AdminState::Ready, 5, 2),
+        );
         assert_eq!(state_after(&[a, b]), AdminState::Ready);
         assert_eq!(state_after(&[b, a]), AdminState::Ready);
     }
@@ -291,7 +355,10 @@ mod tests {
     fn an_expired_override_restores_the_default() {
         let mut overrides = Overrides::default();
         let end = Time::ZERO + Duration::from_secs(60);
-        let drain = Override { expires_at: Some(end), ..set_state(AdminState::Drain, 1, 1) };
+        let drain = Override {
+            expires_at: Some(end),
+            ..set_state(AdminState::Drain, 1, 1)
+        };
         overrides.apply(web1(), drain).expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Drain);
         assert_eq!(overrides.deadline(Time::ZERO), Some(end));
@@ -302,55 +369,108 @@ mod tests {
     #[test]
     fn the_later_of_an_override_for_one_service_and_one_for_all_services_applies() {
         let mut overrides = Overrides::default();
-        let everywhere = OverrideTarget::Everywhere { backend: "web1".into() };
-        overrides.apply(everywhere.clone(), set_state(AdminState::Maint, 1, 1)).expect("there is room");
+        let everywhere = OverrideTarget::Everywhere {
+            backend: "web1".into(),
+        };
+        overrides
+            .apply(everywhere.clone(), set_state(AdminState::Maint, 1, 1))
+            .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Maint);
-        overrides.apply(web1(), set_state(AdminState::Ready, 2, 1)).expect("there is room");
+        overrides
+            .apply(web1(), set_state(AdminState::Ready, 2, 1))
+            .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Ready);
-        assert_eq!(overrides.backend("other", "web1", Time::ZERO).0, AdminState::Maint);
-        overrides.apply(everywhere, set_state(AdminState::Drain, 3, 1)).expect("there is room");
+        assert_eq!(
+            overrides.backend("other", "web1", Time::ZERO).0,
+            AdminState::Maint
+        );
+        overrides
+            .apply(everywhere, set_state(AdminState::Drain, 3, 1))
+            .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Drain);
     }
 
     #[test]
     fn a_new_stamp_is_later_than_all_known_ones_even_if_the_clock_was_set_back() {
         let mut overrides = Overrides::default();
-        overrides.apply(web1(), set_state(AdminState::Drain, 1_000_000, 1)).expect("there is room");
+        overrides
+            .apply(web1(), set_state(AdminState::Drain, 1_000_000, 1))
+            .expect("there is room");
         assert_eq!(overrides.stamp(5, MemberId(2)).milliseconds, 1_000_001);
-        assert_eq!(overrides.stamp(2_000_000, MemberId(2)).milliseconds, 2_000_000);
+        assert_eq!(
+            overrides.stamp(2_000_000, MemberId(2)).milliseconds,
+            2_000_000
+        );
     }
 
     #[test]
     fn overrides_above_the_limit_are_refused() {
         let mut overrides = Overrides::default();
         for n in 0..MAX_OVERRIDES {
-            let target = OverrideTarget::Node { node: format!("n{n}") };
-            overrides.apply(target, set_state(AdminState::Drain, 1, 1)).expect("there is room");
+            let target = OverrideTarget::Node {
+                node: format!("n{n}"),
+            };
+            overrides
+                .apply(target, set_state(AdminState::Drain, 1, 1))
+                .expect("there is room");
         }
-        assert_eq!(overrides.apply(web1(), set_state(AdminState::Drain, 2, 1)), Err(OverridesFull));
+        assert_eq!(
+            overrides.apply(web1(), set_state(AdminState::Drain, 2, 1)),
+            Err(OverridesFull)
+        );
     }
 
     #[test]
     fn a_new_override_takes_the_place_of_the_oldest_one_without_an_effect() {
-        let node = |n: usize| OverrideTarget::Node { node: format!("n{n}") };
-        let everywhere = OverrideTarget::Everywhere { backend: "web1".into() };
+        let node = |n: usize| OverrideTarget::Node {
+            node: format!("n{n}"),
+        };
+        let everywhere = OverrideTarget::Everywhere {
+            backend: "web1".into(),
+        };
         let mut overrides = Overrides::default();
-        overrides.apply(everywhere, set_state(AdminState::Drain, 1, 1)).expect("there is room");
+        overrides
+            .apply(everywhere, set_state(AdminState::Drain, 1, 1))
+            .expect("there is room");
         // This one has an effect: it replaces the one for all services.
-        overrides.apply(web1(), set_state(AdminState::Ready, 2, 1)).expect("there is room");
-        let expired = Override { expires_unix_ms: Some(10), ..set_state(AdminState::Drain, 3, 1) };
+        overrides
+            .apply(web1(), set_state(AdminState::Ready, 2, 1))
+            .expect("there is room");
+        let expired = Override {
+            expires_unix_ms: Some(10),
+            ..set_state(AdminState::Drain, 3, 1)
+        };
         overrides.apply(node(0), expired).expect("there is room");
         for n in 1..MAX_OVERRIDES - 2 {
-            let state = if n == 1 { AdminState::Ready } else { AdminState::Drain };
-            overrides.apply(node(n), set_state(state, 3 + n as u64, 1)).expect("there is room");
+            let state = if n == 1 {
+                AdminState::Ready
+            } else {
+                AdminState::Drain
+            };
+            overrides
+                .apply(node(n), set_state(state, 3 + n as u64, 1))
+                .expect("there is room");
         }
-        let stored = |overrides: &Overrides, n| overrides.iter().any(|(target, _)| *target == node(n));
-        assert_eq!(overrides.apply(node(1000), set_state(AdminState::Drain, 3, 0)), Err(OverridesFull));
-        assert_eq!(overrides.apply(node(1001), set_state(AdminState::Drain, 20_000, 1)), Ok(true));
+        let stored =
+            |overrides: &Overrides, n| overrides.iter().any(|(target, _)| *target == node(n));
+        assert_eq!(
+            overrides.apply(node(1000), set_state(AdminState::Drain, 3, 0)),
+            Err(OverridesFull)
+        );
+        assert_eq!(
+            overrides.apply(node(1001), set_state(AdminState::Drain, 20_000, 1)),
+            Ok(true)
+        );
         assert!(!stored(&overrides, 0) && stored(&overrides, 1));
-        assert_eq!(overrides.apply(node(1002), set_state(AdminState::Drain, 20_001, 1)), Ok(true));
+        assert_eq!(
+            overrides.apply(node(1002), set_state(AdminState::Drain, 20_001, 1)),
+            Ok(true)
+        );
         assert!(!stored(&overrides, 1));
-        assert_eq!(overrides.apply(node(1003), set_state(AdminState::Drain, 20_002, 1)), Err(OverridesFull));
+        assert_eq!(
+            overrides.apply(node(1003), set_state(AdminState::Drain, 20_002, 1)),
+            Err(OverridesFull)
+        );
         assert_eq!(state_of_web1(&overrides), AdminState::Ready);
     }
 

@@ -1,15 +1,18 @@
-//! Whether this node may hold VIPs. It may not before it can serve clients, nor while it is isolated.
+//! Whether this node may hold VIPs. It may not before it can serve clients, nor while it is
+//! isolated.
 //!
 //! A node becomes ready when all of this is true:
 //!
 //! * The proxy listens, and every backend has had a health check.
-//! * The membership has settled: all configured peers have been seen (any peer if none is configured), or one second has
-//!   passed.
-//! * The state that the cluster had before this node started has arrived, or the wait for it is over.
+//! * The membership has settled: all configured peers have been seen (any peer if none is
+//!   configured), or one second has passed.
+//! * The state that the cluster had before this node started has arrived, or the wait for it is
+//!   over.
 //! * The holders' forwarded connections have arrived (`connections`).
 //!
-//! A node that loses all peers and all backends at nearly the same time is isolated: its own network has probably failed
-//! although the link is up. It is ready again when that has ended and a new round of health checks is complete.
+//! A node that loses all peers and all backends at nearly the same time is isolated: its own
+//! network has probably failed although the link is up. It is ready again when that has ended and a
+//! new round of health checks is complete.
 
 use std::time::Duration;
 
@@ -19,11 +22,13 @@ use super::time::Time;
 use super::timing::Timing;
 use super::transition::Cause;
 
-/// How long a node waits for peers that it has not seen, unless three advertisement intervals are longer.
+/// How long a node waits for peers that it has not seen, unless three advertisement intervals are
+/// longer.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A start of the whole cluster counts as one for at most this time.
 const LONGEST_START: Duration = Duration::from_secs(10);
-/// Peers and backends that are lost within this time have a common cause. Health checks need some time to fail.
+/// Peers and backends that are lost within this time have a common cause. Health checks need some
+/// time to fail.
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// The readiness of one node.
@@ -39,7 +44,8 @@ pub(super) struct Readiness {
     /// The membership settles at this time at the latest.
     settles_at: Time,
     settled: bool,
-    /// Other nodes start together with this one until then. Each node that appears or becomes ready extends the time up to the limit.
+    /// Other nodes start together with this one until then. Each node that appears or becomes ready
+    /// extends the time up to the limit.
     start_ends_at: Time,
     start_limit: Time,
     /// How often that has happened.
@@ -81,8 +87,14 @@ pub(super) struct Facts {
 }
 
 impl Readiness {
-    /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's state.
-    pub(super) fn new(expected_peers: usize, timing: Timing, sync_timeout: Duration, now: Time) -> Self {
+    /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's
+    /// state.
+    pub(super) fn new(
+        expected_peers: usize,
+        timing: Timing,
+        sync_timeout: Duration,
+        now: Time,
+    ) -> Self {
         let settles_at = now + SETTLE_TIME.max(timing.interval * 3);
         let mut readiness = Self {
             settles_at,
@@ -98,11 +110,14 @@ impl Readiness {
     }
 
     pub(super) fn reload(&mut self, expected_peers: usize, timing: Timing) {
-        (self.expected_peers, self.start_pause) = (expected_peers, SETTLE_TIME.max(timing.hang_timeout));
+        (self.expected_peers, self.start_pause) =
+            (expected_peers, SETTLE_TIME.max(timing.hang_timeout));
     }
 
     fn record_start_progress(&mut self, now: Time) {
-        self.start_ends_at = self.start_ends_at.max((now + self.start_pause).min(self.start_limit));
+        self.start_ends_at = self
+            .start_ends_at
+            .max((now + self.start_pause).min(self.start_limit));
     }
 
     /// Records that the cluster's state has arrived.
@@ -110,10 +125,11 @@ impl Readiness {
         self.synced = true;
     }
 
-    /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new round of health
-    /// checks.
+    /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
+    /// round of health checks.
     pub(super) fn update(&mut self, facts: &Facts, now: Time) -> bool {
-        // Without configured peers, any peer settles the membership, unless all that have been seen are already gone.
+        // Without configured peers, any peer settles the membership, unless all that have been seen
+        // are already gone.
         let all_seen = facts.peers_seen >= self.expected_peers.max(1);
         let only_gone = self.expected_peers == 0 && facts.peers_gone;
         self.settled |= now >= self.settles_at || (all_seen && !only_gone);
@@ -124,8 +140,8 @@ impl Readiness {
             self.record_start_progress(now);
         }
 
-        // Dead peers can't send the cluster's state. If the holder dies while this node waits for it, this node has to
-        // take over.
+        // Dead peers can't send the cluster's state. If the holder dies while this node waits for
+        // it, this node has to take over.
         let no_source = self.settled && facts.peers_gone && facts.peers_seen >= self.expected_peers;
         self.synced |= now >= self.sync_ends_at || no_source;
 
@@ -140,7 +156,8 @@ impl Readiness {
         };
 
         if was_isolated && !self.isolated {
-            // The other nodes may have been isolated, too. As at a start, the best one should become the holder.
+            // The other nodes may have been isolated, too. As at a start, the best one should
+            // become the holder.
             self.start_ends_at = now + self.start_pause;
         }
 
@@ -172,7 +189,8 @@ impl Readiness {
 
     /// Whether all peers are lost, and that happened at about this time.
     pub(super) fn has_lost_peers_around(&self, time: Time) -> bool {
-        self.peers_lost_at.is_some_and(|lost_at| have_common_cause(lost_at, time))
+        self.peers_lost_at
+            .is_some_and(|lost_at| have_common_cause(lost_at, time))
     }
 
     /// When the readiness may change without any other event.
@@ -196,8 +214,10 @@ fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
 mod tests {
     use super::*;
 
-    const TIMING: Timing =
-        Timing { interval: Duration::from_millis(100), hang_timeout: Duration::from_secs(2) };
+    const TIMING: Timing = Timing {
+        interval: Duration::from_millis(100),
+        hang_timeout: Duration::from_secs(2),
+    };
 
     /// A node in full order, with one peer.
     const HEALTHY: Facts = Facts {
@@ -223,9 +243,18 @@ mod tests {
     #[test]
     fn a_node_is_ready_once_it_listens_and_has_checked_its_backends_and_seen_its_peers() {
         for facts in [
-            Facts { listening: false, ..HEALTHY },
-            Facts { round_complete: false, ..HEALTHY },
-            Facts { peers_seen: 0, ..HEALTHY },
+            Facts {
+                listening: false,
+                ..HEALTHY
+            },
+            Facts {
+                round_complete: false,
+                ..HEALTHY
+            },
+            Facts {
+                peers_seen: 0,
+                ..HEALTHY
+            },
         ] {
             let mut readiness = node(1, Duration::ZERO);
             readiness.update(&facts, at(10));
@@ -238,7 +267,10 @@ mod tests {
     #[test]
     fn a_node_without_peers_is_ready_after_one_second() {
         for expected_peers in [0, 1] {
-            let alone = Facts { peers_seen: 0, ..HEALTHY };
+            let alone = Facts {
+                peers_seen: 0,
+                ..HEALTHY
+            };
             let mut readiness = node(expected_peers, Duration::ZERO);
             readiness.update(&alone, at(999));
             assert!(readiness.obstacle().is_some());
@@ -251,7 +283,13 @@ mod tests {
     #[test]
     fn without_configured_peers_a_node_is_ready_once_any_peer_has_been_seen() {
         let mut readiness = node(0, Duration::ZERO);
-        readiness.update(&Facts { peers_seen: 0, ..HEALTHY }, at(10));
+        readiness.update(
+            &Facts {
+                peers_seen: 0,
+                ..HEALTHY
+            },
+            at(10),
+        );
         assert!(readiness.obstacle().is_some());
         readiness.update(&HEALTHY, at(20));
         assert_eq!(readiness.obstacle(), None);
@@ -260,27 +298,55 @@ mod tests {
     #[test]
     fn without_configured_peers_a_peer_that_is_already_gone_does_not_settle_the_membership() {
         let mut readiness = node(0, Duration::from_secs(1));
-        readiness.update(&Facts { peers_gone: true, ..HEALTHY }, at(10));
+        readiness.update(
+            &Facts {
+                peers_gone: true,
+                ..HEALTHY
+            },
+            at(10),
+        );
         assert!(readiness.obstacle().is_some());
         readiness.update(&HEALTHY, at(20));
-        assert!(readiness.obstacle().is_some(), "the new peer has the cluster's state");
+        assert!(
+            readiness.obstacle().is_some(),
+            "the new peer has the cluster's state"
+        );
         readiness.set_synced();
         readiness.update(&HEALTHY, at(30));
         assert_eq!(readiness.obstacle(), None);
     }
 
     #[test]
-    fn a_node_that_loses_all_peers_and_backends_at_once_is_not_ready_until_a_new_round_is_complete() {
+    fn a_node_that_loses_all_peers_and_backends_at_once_is_not_ready_until_a_new_round_is_complete()
+    {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts { peers_gone: true, peers_lost: true, ..HEALTHY };
+        let no_peers = Facts {
+            peers_gone: true,
+            peers_lost: true,
+            ..HEALTHY
+        };
         readiness.update(&no_peers, at(1000));
         assert_eq!(readiness.obstacle(), None, "the peers alone may have died");
-        let isolated = Facts { backends_reached: false, backends_failed: true, ..no_peers };
+        let isolated = Facts {
+            backends_reached: false,
+            backends_failed: true,
+            ..no_peers
+        };
         assert!(readiness.update(&isolated, at(6000)));
         assert_eq!(readiness.obstacle(), Some(Cause::Isolated));
-        readiness.update(&Facts { round_complete: false, ..HEALTHY }, at(7000));
-        assert_eq!(readiness.obstacle(), Some(Cause::Ineligible), "the new round is not complete");
+        readiness.update(
+            &Facts {
+                round_complete: false,
+                ..HEALTHY
+            },
+            at(7000),
+        );
+        assert_eq!(
+            readiness.obstacle(),
+            Some(Cause::Ineligible),
+            "the new round is not complete"
+        );
         readiness.update(&HEALTHY, at(8000));
         assert_eq!(readiness.obstacle(), None);
     }
@@ -289,9 +355,27 @@ mod tests {
     fn the_end_of_an_isolation_counts_as_a_start() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts { peers_gone: true, peers_lost: true, peers_ready: 0, ..HEALTHY };
-        readiness.update(&Facts { backends_reached: false, backends_failed: true, ..no_peers }, at(20_000));
-        readiness.update(&Facts { peers_ready: 0, ..HEALTHY }, at(30_000));
+        let no_peers = Facts {
+            peers_gone: true,
+            peers_lost: true,
+            peers_ready: 0,
+            ..HEALTHY
+        };
+        readiness.update(
+            &Facts {
+                backends_reached: false,
+                backends_failed: true,
+                ..no_peers
+            },
+            at(20_000),
+        );
+        readiness.update(
+            &Facts {
+                peers_ready: 0,
+                ..HEALTHY
+            },
+            at(30_000),
+        );
         assert!(readiness.has_just_started(at(31_999)) && !readiness.has_just_started(at(32_000)));
     }
 
@@ -299,9 +383,20 @@ mod tests {
     fn a_node_that_loses_its_backends_long_after_its_peers_stays_ready() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts { peers_gone: true, peers_lost: true, ..HEALTHY };
+        let no_peers = Facts {
+            peers_gone: true,
+            peers_lost: true,
+            ..HEALTHY
+        };
         readiness.update(&no_peers, at(1000));
-        readiness.update(&Facts { backends_reached: false, backends_failed: true, ..no_peers }, at(20_000));
+        readiness.update(
+            &Facts {
+                backends_reached: false,
+                backends_failed: true,
+                ..no_peers
+            },
+            at(20_000),
+        );
         assert_eq!(readiness.obstacle(), None);
     }
 
@@ -310,7 +405,12 @@ mod tests {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
         // In maintenance there are no health checks: the backends are neither reached nor failed.
-        let facts = Facts { peers_gone: true, peers_lost: true, backends_reached: false, ..HEALTHY };
+        let facts = Facts {
+            peers_gone: true,
+            peers_lost: true,
+            backends_reached: false,
+            ..HEALTHY
+        };
         assert!(!readiness.update(&facts, at(1000)));
         assert_eq!(readiness.obstacle(), None);
     }
@@ -335,7 +435,10 @@ mod tests {
     #[test]
     fn a_node_does_not_wait_for_the_state_of_the_cluster_when_all_peers_are_gone() {
         let timeout = Duration::from_secs(2);
-        let gone = Facts { peers_gone: true, ..HEALTHY };
+        let gone = Facts {
+            peers_gone: true,
+            ..HEALTHY
+        };
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert!(readiness.obstacle().is_some());
@@ -344,7 +447,10 @@ mod tests {
 
         let mut readiness = node(2, timeout);
         readiness.update(&gone, at(1500));
-        assert!(readiness.obstacle().is_some(), "the second peer may be alive");
+        assert!(
+            readiness.obstacle().is_some(),
+            "the second peer may be alive"
+        );
         readiness.update(&gone, at(2000));
         assert_eq!(readiness.obstacle(), None);
     }

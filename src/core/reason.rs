@@ -2,7 +2,8 @@
 
 use strum::VariantArray;
 
-/// Why an eligible node holds a VIP, or doesn't. Advertisements carry the position of a variant: add new ones at the end.
+/// Why an eligible node holds a VIP, or doesn't. Advertisements carry the position of a variant:
+/// add new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Reason {
     /// The node is the holder, and no eligible one has a higher priority.
@@ -31,7 +32,8 @@ pub enum Reason {
     Recovering,
     /// Another node has usable backends for more services.
     FewerServices,
-    /// The node would use other backends than the holder, and has had too few health checks to be sure.
+    /// The node would use other backends than the holder, and has had too few health checks to be
+    /// sure.
     BackendsUnconfirmed,
     /// Something that the VIP tracks has no result on the node yet.
     TrackUnchecked,
@@ -66,7 +68,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Whether the reason ends by itself within seconds, so that the node gets the VIP unless another reason follows.
+    /// Whether the reason ends by itself within seconds, so that the node gets the VIP unless
+    /// another reason follows.
     pub const fn is_brief(self) -> bool {
         matches!(
             self,

@@ -27,7 +27,14 @@ impl Core {
     ) {
         match message {
             Message::Advertisement(advertisement) => {
-                self.receive_advertisement(from, address, incarnation, advertisement, arrived_at, now);
+                self.receive_advertisement(
+                    from,
+                    address,
+                    incarnation,
+                    advertisement,
+                    arrived_at,
+                    now,
+                );
             }
             Message::Query => _ = self.awaiting_reply.insert(from),
             Message::Resignation(resignation) => {
@@ -36,7 +43,9 @@ impl Core {
                 self.receive_resignation(from, resignation, now);
             }
             Message::Acknowledgement(id) => self.outbox.acknowledge(from, id),
-            Message::VoteRequest(request) => self.receive_vote_request(from, incarnation, request, now),
+            Message::VoteRequest(request) => {
+                self.receive_vote_request(from, incarnation, request, now)
+            }
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
         }
     }
@@ -50,7 +59,10 @@ impl Core {
         arrived_at: Time,
         now: Time,
     ) {
-        let holds = advertisement.vips.iter().any(|vip| vip.state == VipState::Active);
+        let holds = advertisement
+            .vips
+            .iter()
+            .any(|vip| vip.state == VipState::Active);
         let known = self.node.members.get(from);
         let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
         let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
@@ -60,7 +72,13 @@ impl Core {
         // The last decision may have counted the member as silent.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         let lost_services = self.services_lost_by(from, &advertisement);
-        match self.node.members.record_advertisement(from, address, incarnation, advertisement, arrived_at) {
+        match self.node.members.record_advertisement(
+            from,
+            address,
+            incarnation,
+            advertisement,
+            arrived_at,
+        ) {
             None => return,
             Some(News::Member) => self.effects.wakes_all_vips = true,
             Some(News::Vips(vips)) => {
@@ -70,7 +88,10 @@ impl Core {
             }
         }
         // The holder hands over as soon as this node proves that it still reaches these backends.
-        self.node.services.check_now(|service| lost_services.contains(&service), &mut self.effects);
+        self.node.services.check_now(
+            |service| lost_services.contains(&service),
+            &mut self.effects,
+        );
         if holds && is_new_contact {
             self.restart_preempt_delays(from, now);
         }
@@ -82,27 +103,49 @@ impl Core {
         }
     }
 
-    /// Reports the VIPs that both this node and `from` hold, and announces those whose clients may use another machine.
-    /// Returns whether `from` needs this node's state at once.
-    fn compare_vips(&mut self, from: MemberId, was_alive: bool, is_returning: bool, now: Time) -> bool {
-        let NodeState { members, settings, .. } = &self.node;
+    /// Reports the VIPs that both this node and `from` hold, and announces those whose clients may
+    /// use another machine. Returns whether `from` needs this node's state at once.
+    fn compare_vips(
+        &mut self,
+        from: MemberId,
+        was_alive: bool,
+        is_returning: bool,
+        now: Time,
+    ) -> bool {
+        let NodeState {
+            members, settings, ..
+        } = &self.node;
         let mut needs_reply = false;
-        let advertised = members.get(from).into_iter().flat_map(|member| &member.advertisement().vips);
-        for theirs in advertised.filter(|vip| vip.claims || vip.state == VipState::Active || is_returning) {
-            let Some(index) = self.vip_positions.get(&theirs.vip) else { continue };
+        let advertised = members
+            .get(from)
+            .into_iter()
+            .flat_map(|member| &member.advertisement().vips);
+        for theirs in
+            advertised.filter(|vip| vip.claims || vip.state == VipState::Active || is_returning)
+        {
+            let Some(index) = self.vip_positions.get(&theirs.vip) else {
+                continue;
+            };
             let vip = &mut self.vips[*index];
             if vip.is_holding() && theirs.state == VipState::Active {
-                self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
+                self.effects.push(Output::Conflict {
+                    vip: vip.id(),
+                    by: Claimant::Member(from),
+                });
                 vip.announce(false);
                 needs_reply |= !was_alive;
-            } else if is_returning && theirs.reported_holder.is_none_or(|holder| holder.member == settings.me)
+            } else if is_returning
+                && theirs
+                    .reported_holder
+                    .is_none_or(|holder| holder.member == settings.me)
             {
-                // The member was cut off, and so were some clients. If it knows another holder, that conflict has to be decided first.
+                // The member was cut off, and so were some clients. If it knows another holder,
+                // that conflict has to be decided first.
                 vip.announce(false);
             }
             // R5: the claim ends as soon as its sender learns of the holder.
-            needs_reply |=
-                theirs.claims && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
+            needs_reply |= theirs.claims
+                && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
         }
         needs_reply
     }
@@ -110,46 +153,83 @@ impl Core {
     /// A `preempt_delay` counts from the first contact with the holder, also after a network split.
     fn restart_preempt_delays(&mut self, holder: MemberId, now: Time) {
         for vip in &mut self.vips {
-            if self.node.members.advertised(holder, vip.id()).is_some_and(|vip| vip.state == VipState::Active)
+            if self
+                .node
+                .members
+                .advertised(holder, vip.id())
+                .is_some_and(|vip| vip.state == VipState::Active)
             {
                 vip.candidate.since = now;
             }
         }
     }
 
-    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last advertisement.
+    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last
+    /// advertisement.
     fn services_lost_by(&self, from: MemberId, new: &Advertisement) -> BTreeSet<ServiceId> {
-        let Some(member) = self.node.members.get(from) else { return BTreeSet::new() };
+        let Some(member) = self.node.members.get(from) else {
+            return BTreeSet::new();
+        };
         let lost = new.vips.iter().filter(|new| {
             new.has_holder_lost_backends()
-                && member.advertised(new.vip).is_some_and(|before| before.backends_reached_ago.is_some())
+                && member
+                    .advertised(new.vip)
+                    .is_some_and(|before| before.backends_reached_ago.is_some())
         });
         let vips = lost.filter_map(|lost| self.vip(lost.vip));
-        vips.flat_map(|vip| self.node.services.tracked_by(vip.settings()).map(Service::id)).collect()
+        vips.flat_map(|vip| {
+            self.node
+                .services
+                .tracked_by(vip.settings())
+                .map(Service::id)
+        })
+        .collect()
     }
 
-    /// Whether the holder of a VIP has lost this backend with all others of its service, and so needs this node's results at once.
+    /// Whether the holder of a VIP has lost this backend with all others of its service, and so
+    /// needs this node's results at once.
     pub(super) fn is_lost_by_holder(&self, backend: BackendId, now: Time) -> bool {
-        let NodeState { members, services, .. } = &self.node;
-        let Some((own, _)) = services.backend(backend) else { return false };
+        let NodeState {
+            members, services, ..
+        } = &self.node;
+        let Some((own, _)) = services.backend(backend) else {
+            return false;
+        };
         self.vips.iter().any(|vip| {
-            members.holders_and_candidates(vip.id(), now).any(|(_, _, vip)| vip.has_holder_lost_backends())
-                && services.tracked_by(vip.settings()).any(|service| service.id() == own.id())
+            members
+                .holders_and_candidates(vip.id(), now)
+                .any(|(_, _, vip)| vip.has_holder_lost_backends())
+                && services
+                    .tracked_by(vip.settings())
+                    .any(|service| service.id() == own.id())
         })
     }
 
-    /// Sends an advertisement to the members that wait for one. Queries that have arrived together need only one reply.
+    /// Sends an advertisement to the members that wait for one. Queries that have arrived together
+    /// need only one reply.
     pub(super) fn send_replies(&mut self, now: Time) {
         for to in std::mem::take(&mut self.awaiting_reply) {
             let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
-            self.effects.push(Output::Send { to, message: Message::Advertisement(advertisement) });
+            self.effects.push(Output::Send {
+                to,
+                message: Message::Advertisement(advertisement),
+            });
         }
     }
 
     /// Handles a resignation that the guard of a dead daemon has sent.
-    pub(super) fn receive_guard_resignation(&mut self, of: MemberId, resignation: Resignation, now: Time) {
+    pub(super) fn receive_guard_resignation(
+        &mut self,
+        of: MemberId,
+        resignation: Resignation,
+        now: Time,
+    ) {
         // A copy that arrives late shows nothing about the member: its daemon may work again.
-        if !self.node.members.has_resigned(of, resignation.vip, resignation.term) {
+        if !self
+            .node
+            .members
+            .has_resigned(of, resignation.vip, resignation.term)
+        {
             self.node.members.confirm_dead(of);
         }
         self.receive_resignation(of, resignation, now);
@@ -157,7 +237,12 @@ impl Core {
 
     /// Handles a resignation that a member, or the guard of its dead daemon, has sent.
     fn receive_resignation(&mut self, from: MemberId, resignation: Resignation, now: Time) {
-        let Resignation { vip: id, term, successor, .. } = resignation;
+        let Resignation {
+            vip: id,
+            term,
+            successor,
+            ..
+        } = resignation;
         if self.vip(id).is_none() {
             return;
         }
@@ -181,17 +266,28 @@ impl Core {
     /// Sends the resignations that are due, for the first time or again.
     pub(super) fn send_resignations(&mut self, now: Time) {
         for (to, resignation) in self.outbox.take_due(now) {
-            self.effects.push(Output::Send { to, message: Message::Resignation(resignation) });
+            self.effects.push(Output::Send {
+                to,
+                message: Message::Resignation(resignation),
+            });
         }
     }
 
-    /// Sends a vote request to all members if one is due, or if an advertisement is due and a request nearly is.
+    /// Sends a vote request to all members if one is due, or if an advertisement is due and a
+    /// request nearly is.
     pub(super) fn request_votes(&mut self, now: Time) {
         let advertises = self.effects.advertise_now || now >= self.advertiser.advertise_at;
-        let Some(quorum) = &mut self.node.quorum else { return };
-        let Some(request) = quorum.next_request(now, advertises) else { return };
+        let Some(quorum) = &mut self.node.quorum else {
+            return;
+        };
+        let Some(request) = quorum.next_request(now, advertises) else {
+            return;
+        };
         for (to, _) in self.node.members.alive_or_suspect(now) {
-            self.effects.push(Output::Send { to, message: Message::VoteRequest(request.clone()) });
+            self.effects.push(Output::Send {
+                to,
+                message: Message::VoteRequest(request.clone()),
+            });
         }
     }
 
@@ -202,11 +298,21 @@ impl Core {
         mut request: VoteRequest,
         now: Time,
     ) {
-        let Some(quorum) = &mut self.node.quorum else { return };
+        let Some(quorum) = &mut self.node.quorum else {
+            return;
+        };
         // The member sent this request before its resignation, which arrived first.
-        request.vips.retain(|requested| !self.node.members.has_resigned(from, requested.vip, requested.term));
+        request.vips.retain(|requested| {
+            !self
+                .node
+                .members
+                .has_resigned(from, requested.vip, requested.term)
+        });
         if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
-            self.effects.push(Output::Send { to: from, message: Message::Grant(grant) });
+            self.effects.push(Output::Send {
+                to: from,
+                message: Message::Grant(grant),
+            });
         }
     }
 

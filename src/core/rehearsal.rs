@@ -1,6 +1,8 @@
-//! A rehearsal of an election: the cores of all nodes run on a virtual clock and exchange their messages.
+//! A rehearsal of an election: the cores of all nodes run on a virtual clock and exchange their
+//! messages.
 //!
-//! A rehearsal shows which node would hold a VIP after a change, by the same decisions as in the real cluster.
+//! A rehearsal shows which node would hold a VIP after a change, by the same decisions as in the
+//! real cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -18,15 +20,20 @@ use super::transition::VipState;
 /// How long a message takes. Also the shortest step of the clock.
 const LATENCY: Duration = Duration::from_millis(1);
 
-/// The answer of a guard that does at once what it is asked to do, on a network where no other machine has the address.
+/// The answer of a guard that does at once what it is asked to do, on a network where no other
+/// machine has the address.
 pub fn ideal_answer(output: &Output) -> Option<Input> {
-    let Output::Order(vip, order) = *output else { return None };
+    let Output::Order(vip, order) = *output else {
+        return None;
+    };
     match order {
         VipOrder::Hold { until, .. } => Some(Input::Held { vip, until }),
         VipOrder::Release { .. } => Some(Input::Released { vip }),
-        VipOrder::Probe(_, requested_at) => {
-            Some(Input::AddressProbed { vip, requested_at, competitors: Vec::new() })
-        }
+        VipOrder::Probe(_, requested_at) => Some(Input::AddressProbed {
+            vip,
+            requested_at,
+            competitors: Vec::new(),
+        }),
         VipOrder::SetRing(_) | VipOrder::Route { .. } | VipOrder::Announce { .. } => None,
     }
 }
@@ -60,19 +67,34 @@ struct Sent {
 impl Rehearsal {
     /// A cluster without nodes.
     pub fn new(now: Time) -> Self {
-        Self { now, nodes: BTreeMap::new(), messages: VecDeque::new() }
+        Self {
+            now,
+            nodes: BTreeMap::new(),
+            messages: VecDeque::new(),
+        }
     }
 
     /// Starts a node.
     pub fn start(&mut self, mut settings: Settings) {
         // No check would get a result here.
-        settings.services.iter_mut().for_each(|service| service.path_check = None);
+        settings
+            .services
+            .iter_mut()
+            .for_each(|service| service.path_check = None);
         let (id, address) = (settings.me, settings.address);
         let mut incarnation = Incarnation::default();
         incarnation.0[..8].copy_from_slice(&id.0.to_be_bytes());
         let mut core = Core::new(settings, self.now);
         core.handle(Input::GuardIncarnation(incarnation), self.now);
-        self.nodes.insert(id, Node { core, address, incarnation, health_checks: BTreeMap::new() });
+        self.nodes.insert(
+            id,
+            Node {
+                core,
+                address,
+                incarnation,
+                health_checks: BTreeMap::new(),
+            },
+        );
     }
 
     /// Switches a node off.
@@ -97,13 +119,27 @@ impl Rehearsal {
 
     /// The node that holds a VIP.
     pub fn holder(&self, vip: VipId) -> Option<MemberId> {
-        let holds = |node: &Node| node.core.vip(vip).is_some_and(|vip| vip.state() == VipState::Active);
-        self.nodes.iter().find(|(_, node)| holds(node)).map(|(id, _)| *id)
+        let holds = |node: &Node| {
+            node.core
+                .vip(vip)
+                .is_some_and(|vip| vip.state() == VipState::Active)
+        };
+        self.nodes
+            .iter()
+            .find(|(_, node)| holds(node))
+            .map(|(id, _)| *id)
     }
 
     /// Passes an input to a running node.
     pub fn handle(&mut self, node: MemberId, input: Input) {
-        let Some(Node { core, health_checks, .. }) = self.nodes.get_mut(&node) else { return };
+        let Some(Node {
+            core,
+            health_checks,
+            ..
+        }) = self.nodes.get_mut(&node)
+        else {
+            return;
+        };
         if let Input::HealthChecked { backend, .. } = input {
             health_checks.insert(backend, input.clone());
         }
@@ -112,18 +148,37 @@ impl Rehearsal {
     }
 
     fn decide(&mut self, node: MemberId) {
-        let others: Vec<MemberId> = self.nodes.keys().copied().filter(|id| *id != node).collect();
-        let Some(Node { core, health_checks, .. }) = self.nodes.get_mut(&node) else { return };
+        let others: Vec<MemberId> = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| *id != node)
+            .collect();
+        let Some(Node {
+            core,
+            health_checks,
+            ..
+        }) = self.nodes.get_mut(&node)
+        else {
+            return;
+        };
         let (now, arrives_at) = (self.now, self.now + LATENCY);
         let mut send = |to, message| {
-            self.messages.push_back(Sent { from: node, to, message, arrives_at });
+            self.messages.push_back(Sent {
+                from: node,
+                to,
+                message,
+                arrives_at,
+            });
         };
         core.decide(now);
         while let Some(output) = core.poll_output() {
             let answer = match output {
-                Output::CheckBackend { backend } | Output::PauseHealthChecks { backend, pause: false } => {
-                    health_checks.get(&backend).cloned()
-                }
+                Output::CheckBackend { backend }
+                | Output::PauseHealthChecks {
+                    backend,
+                    pause: false,
+                } => health_checks.get(&backend).cloned(),
                 ref other => ideal_answer(other),
             };
             if let Some(input) = answer {
@@ -145,7 +200,10 @@ impl Rehearsal {
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.now < end {
-            let deadlines = self.nodes.values().map(|node| node.core.next_deadline(self.now));
+            let deadlines = self
+                .nodes
+                .values()
+                .map(|node| node.core.next_deadline(self.now));
             let message = self.messages.front().map(|sent| sent.arrives_at);
             let next = deadlines.chain(message).min().unwrap_or(end);
             self.now = next.max(self.now + LATENCY).min(end);
@@ -159,13 +217,32 @@ impl Rehearsal {
     }
 
     fn deliver_messages(&mut self) {
-        while self.messages.front().is_some_and(|sent| sent.arrives_at <= self.now) {
-            let Some(sent) = self.messages.pop_front() else { return };
-            let Some(Node { address, incarnation, .. }) = self.nodes.get(&sent.from) else { continue };
+        while self
+            .messages
+            .front()
+            .is_some_and(|sent| sent.arrives_at <= self.now)
+        {
+            let Some(sent) = self.messages.pop_front() else {
+                return;
+            };
+            let Some(Node {
+                address,
+                incarnation,
+                ..
+            }) = self.nodes.get(&sent.from)
+            else {
+                continue;
+            };
             let (from, address, incarnation) = (sent.from, *address, *incarnation);
             self.handle(
                 sent.to,
-                Input::Received { from, address, incarnation, message: sent.message, age: Duration::ZERO },
+                Input::Received {
+                    from,
+                    address,
+                    incarnation,
+                    message: sent.message,
+                    age: Duration::ZERO,
+                },
             );
         }
     }
@@ -197,7 +274,10 @@ mod tests {
                 addresses: Vec::new(),
                 base_priority: priority,
                 advertisement_interval: Duration::from_millis(100),
-                preempt_policy: PreemptPolicy { preempt, ..PreemptPolicy::default() },
+                preempt_policy: PreemptPolicy {
+                    preempt,
+                    ..PreemptPolicy::default()
+                },
                 probe_method: ProbeMethod::Arp,
                 leader: None,
                 has_notify: false,
@@ -215,7 +295,14 @@ mod tests {
     fn start(rehearsal: &mut Rehearsal, settings: Settings) {
         let id = settings.me;
         rehearsal.start(settings);
-        rehearsal.handle(id, Input::Link { vip: VIP, state: LinkState::Up, mac: Mac([id.0 as u8; 6]) });
+        rehearsal.handle(
+            id,
+            Input::Link {
+                vip: VIP,
+                state: LinkState::Up,
+                mac: Mac([id.0 as u8; 6]),
+            },
+        );
     }
 
     #[test]
@@ -238,7 +325,10 @@ mod tests {
             rehearsal.run_for(Duration::from_secs(3));
             start(&mut rehearsal, settings(1, 101, preempt));
             rehearsal.run_for(Duration::from_secs(3));
-            assert_eq!(rehearsal.holder(VIP), Some(MemberId(if preempt { 1 } else { 2 })));
+            assert_eq!(
+                rehearsal.holder(VIP),
+                Some(MemberId(if preempt { 1 } else { 2 }))
+            );
         }
     }
 }

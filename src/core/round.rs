@@ -1,11 +1,13 @@
-//! The control loop of a daemon, as a sequence of steps. The real driver and the simulator both carry them out.
+//! The control loop of a daemon, as a sequence of steps. The real driver and the simulator both
+//! carry them out.
 //!
 //! ```text
 //!   wake ─> read guard ─> read peers ─> read the rest ─> decide ─> send orders ─> supervise ─> report ─> stop? ─> sleep
 //! ```
 //!
-//! The process can pause in any step. So the decision uses the time at which the round woke: all that had arrived by then is read
-//! (R1 of `PROTOCOL.md`). The orders leave after the messages, so a probe follows its claim (R4).
+//! The process can pause in any step. So the decision uses the time at which the round woke: all
+//! that had arrived by then is read (R1 of `PROTOCOL.md`). The orders leave after the messages, so
+//! a probe follows its claim (R4).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,11 +16,15 @@ use crate::supervisor::{self, Supervisor};
 use crate::timing::ARP_CONVERGENCE;
 use crate::{Core, Input, Output, Time, VipInstance};
 
-/// A `preempt_delay` or the last connection of a VIP ends without an event. So the loop wakes at least this often.
+/// A `preempt_delay` or the last connection of a VIP ends without an event. So the loop wakes at
+/// least this often.
 pub(crate) const LONGEST_SLEEP: Duration = Duration::from_millis(100);
-/// The process has paused if it wakes later than half an advertisement interval, but within these limits.
-const SHORTEST_PAUSE: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(50);
-/// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its leave.
+/// The process has paused if it wakes later than half an advertisement interval, but within these
+/// limits.
+const SHORTEST_PAUSE: RangeInclusive<Duration> =
+    Duration::from_millis(15)..=Duration::from_millis(50);
+/// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its
+/// leave.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do next.
@@ -82,7 +88,8 @@ impl Round {
         self.woke_at
     }
 
-    /// The next step, now that the last one is done. `has_left_gossip`: that follows some time after [`Step::LeaveGossip`].
+    /// The next step, now that the last one is done. `has_left_gossip`: that follows some time
+    /// after [`Step::LeaveGossip`].
     pub fn next_step(
         &mut self,
         core: &mut Core,
@@ -120,7 +127,8 @@ impl Round {
         }
     }
 
-    /// The election needs no notice of a pause. But the guard may have paused too, and the other nodes may have changed the ring.
+    /// The election needs no notice of a pause. But the guard may have paused too, and the other
+    /// nodes may have changed the ring.
     fn wake(&mut self, core: &mut Core, supervisor: &mut Supervisor, now: Time) -> Option<Step> {
         self.woke_at = now;
         let shortest = (core.interval() / 2).clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
@@ -131,12 +139,15 @@ impl Round {
     }
 
     fn sleep(&mut self, core: &Core, supervisor: &Supervisor, now: Time) -> Step {
-        let deadline = supervisor.next_deadline().into_iter().fold(core.next_deadline(now), Time::min);
+        let deadline = supervisor
+            .next_deadline()
+            .into_iter()
+            .fold(core.next_deadline(now), Time::min);
         Step::Sleep(*self.deadline.insert(deadline.min(now + LONGEST_SLEEP)))
     }
 
-    /// The node leaves gossip after it has handed over its VIPs, and after the connections through them: the new holders pass their
-    /// packets only to a member.
+    /// The node leaves gossip after it has handed over its VIPs, and after the connections through
+    /// them: the new holders pass their packets only to a member.
     fn continue_stop(&mut self, core: &Core, has_left_gossip: bool, now: Time) -> Option<Step> {
         let since = core.node.stop?.since;
         if core.vips().iter().any(VipInstance::is_draining) {

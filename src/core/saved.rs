@@ -1,8 +1,10 @@
 //! The state that a core passes to the core of a new daemon on the same machine.
 //!
-//! The new daemon can be another version with another configuration. So the format has to describe itself (the driver uses JSON),
-//! and every struct in it has `#[serde(default)]`: a reader ignores unknown fields, and missing ones have their default. The names of
-//! the fields are therefore part of the format, and none may get another meaning. A test reads the file of each version in `saved/`.
+//! The new daemon can be another version with another configuration. So the format has to describe
+//! itself (the driver uses JSON), and every struct in it has `#[serde(default)]`: a reader ignores
+//! unknown fields, and missing ones have their default. The names of the fields are therefore part
+//! of the format, and none may get another meaning. A test reads the file of each version in
+//! `saved/`.
 
 use std::collections::BTreeMap;
 
@@ -35,17 +37,20 @@ pub struct SavedState {
 }
 
 impl Core {
-    /// Whether [`save`](Self::save) loses nothing important: no VIP is on its way to or from this node.
+    /// Whether [`save`](Self::save) loses nothing important: no VIP is on its way to or from this
+    /// node.
     pub fn can_save(&self, now: Time) -> bool {
-        self.vips
-            .iter()
-            .all(|vip| vip.election.is_at_rest() && vip.hold_until().is_none_or(|until| now < until))
+        self.vips.iter().all(|vip| {
+            vip.election.is_at_rest() && vip.hold_until().is_none_or(|until| now < until)
+        })
     }
 
-    /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has as much time as possible.
+    /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has
+    /// as much time as possible.
     pub fn save(&mut self, now: Time) -> SavedState {
         self.effects.advertise_now = true;
-        self.advertiser.update(&mut self.node, &self.vips, now, &mut self.effects);
+        self.advertiser
+            .update(&mut self.node, &self.vips, now, &mut self.effects);
         let context = self.node.context(now);
         SavedState {
             sequence: self.node.sequence,
@@ -56,12 +61,17 @@ impl Core {
             readiness: self.node.readiness.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
-            vips: self.vips.iter().map(|vip| (vip.id(), vip.save(&context))).collect(),
+            vips: self
+                .vips
+                .iter()
+                .map(|vip| (vip.id(), vip.save(&context)))
+                .collect(),
         }
     }
 
-    /// Lets a new core continue where the old one has stopped. `inputs` are the overrides and the members' latest
-    /// advertisements, each with the time of its arrival. A changed configuration has the same effect as in a reload.
+    /// Lets a new core continue where the old one has stopped. `inputs` are the overrides and the
+    /// members' latest advertisements, each with the time of its arrival. A changed configuration
+    /// has the same effect as in a reload.
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
         let mut state = state.clone();
         for (input, at) in inputs {
@@ -75,15 +85,20 @@ impl Core {
         self.advertiser.broadcast_sequence = state.broadcast_sequence;
         self.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
-        (node.sequence, node.fence_closes_at) = (state.sequence, state.fence_opened_at + node.timing.fence());
+        (node.sequence, node.fence_closes_at) =
+            (state.sequence, state.fence_opened_at + node.timing.fence());
         node.members.restore_losses(&state.losses);
         node.readiness = state.readiness;
-        node.readiness.reload(node.settings.expected_peers, node.timing);
+        node.readiness
+            .reload(node.settings.expected_peers, node.timing);
         if let Some((quorum, votes)) = node.quorum.as_mut().zip(state.votes) {
             quorum.restore(votes, now);
         }
         let vips = self.vips.iter().map(|vip| vip.settings().clone()).collect();
-        state.services.reload(&Settings { vips, ..Settings::clone(&node.settings) });
+        state.services.reload(&Settings {
+            vips,
+            ..Settings::clone(&node.settings)
+        });
         for (own, inherited) in node.services.list.iter().zip(&mut state.services.list) {
             inherited.set_listening(own.is_listening() || inherited.is_listening());
         }
@@ -96,7 +111,8 @@ impl Core {
         }
         self.apply_overrides_at = Some(Time::ZERO);
         self.effects.push(Output::PoolsChanged);
-        // The status of the new daemon needs the eligibility for each VIP before the first round. No claim is old enough for an order yet.
+        // The status of the new daemon needs the eligibility for each VIP before the first round.
+        // No claim is old enough for an order yet.
         self.decide(now);
     }
 }

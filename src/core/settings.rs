@@ -15,7 +15,8 @@ pub struct Settings {
     pub me: MemberId,
     /// This node's name.
     pub name: String,
-    /// This node's address. Between equal priorities the higher address wins (RFC 9568 section 6.4.3).
+    /// This node's address. Between equal priorities the higher address wins (RFC 9568 section
+    /// 6.4.3).
     pub address: IpAddr,
     /// The program's version.
     pub version: String,
@@ -29,10 +30,11 @@ pub struct Settings {
     pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.
     pub witness: bool,
-    /// How many other nodes the configuration names. Membership has settled once all of them have been received.
+    /// How many other nodes the configuration names. Membership has settled once all of them have
+    /// been received.
     pub expected_peers: usize,
-    /// With up to this many other nodes, every node advertises at every interval. In larger clusters, backups advertise
-    /// less often. At least 1.
+    /// With up to this many other nodes, every node advertises at every interval. In larger
+    /// clusters, backups advertise less often. At least 1.
     pub small_cluster_peers: usize,
     /// The VIPs, in the file's order.
     pub vips: Vec<VipSettings>,
@@ -49,7 +51,10 @@ impl Settings {
     /// The times for the shortest advertisement interval of all VIPs.
     pub(super) fn timing(&self) -> Timing {
         let interval = self.vips.iter().map(|vip| vip.advertisement_interval).min();
-        Timing { interval: interval.unwrap_or(INTERVAL_WITHOUT_VIPS), hang_timeout: self.hang_timeout }
+        Timing {
+            interval: interval.unwrap_or(INTERVAL_WITHOUT_VIPS),
+            hang_timeout: self.hang_timeout,
+        }
     }
 }
 
@@ -64,7 +69,8 @@ pub struct ServiceSettings {
     pub backends: Vec<BackendSettings>,
     /// How long connections continue on a node from which their VIP has moved.
     pub drain_timeout: Duration,
-    /// For a service with one writer: the backends that get clients together, in the order in which they are used. Otherwise empty.
+    /// For a service with one writer: the backends that get clients together, in the order in which
+    /// they are used. Otherwise empty.
     pub writers: Vec<Vec<BackendId>>,
     /// `None` with `path_check = false`.
     pub path_check: Option<PathCheckSettings>,
@@ -99,7 +105,8 @@ pub struct BackendSettings {
     pub rise: u32,
     /// Failures in a row after which it counts as down if it was up.
     pub fall: u32,
-    /// How long an address that is up again gets fewer connections. Zero if it gets its whole share at once.
+    /// How long an address that is up again gets fewer connections. Zero if it gets its whole share
+    /// at once.
     pub slow_start: Duration,
     /// Whether [`Input::Advised`](super::Input::Advised) can follow.
     pub has_agent: bool,
@@ -133,7 +140,10 @@ pub struct CheckSettings {
 
 /// The settings of one `[[vip]]` on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent options"
+)]
 pub struct VipSettings {
     /// The id, the same on every node.
     pub id: VipId,
@@ -151,7 +161,8 @@ pub struct VipSettings {
     pub probe_method: ProbeMethod,
     /// What changes the priority, and by how much.
     pub track: Vec<(Tracked, Weight)>,
-    /// The leader of the VIP's group, which can be the VIP itself. All VIPs of a group have the same priority and `track`.
+    /// The leader of the VIP's group, which can be the VIP itself. All VIPs of a group have the
+    /// same priority and `track`.
     pub leader: Option<VipId>,
     /// Whether commands run after the VIP's transitions.
     pub has_notify: bool,
@@ -180,7 +191,12 @@ pub struct PreemptPolicy {
 
 impl Default for PreemptPolicy {
     fn default() -> Self {
-        Self { preempt: true, preempt_delay: Duration::ZERO, damped: true, placement: Placement::Address }
+        Self {
+            preempt: true,
+            preempt_delay: Duration::ZERO,
+            damped: true,
+            placement: Placement::Address,
+        }
     }
 }
 
@@ -215,7 +231,8 @@ pub enum Tracked {
 /// How a tracked service or check changes the priority, with keepalived's rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weight {
-    /// Above 0: added while healthy. Below 0: subtracted while not. 0: the node is eligible only while healthy.
+    /// Above 0: added while healthy. Below 0: subtracted while not. 0: the node is eligible only
+    /// while healthy.
     pub weight: i16,
     /// Changes the sign. With weight 0, the node is eligible only while unhealthy.
     pub reverse: bool,

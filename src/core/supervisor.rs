@@ -1,7 +1,9 @@
-//! The supervision of the guard: what its reports mean for the core, and when another guard replaces it.
+//! The supervision of the guard: what its reports mean for the core, and when another guard
+//! replaces it.
 //!
-//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new guard inherits the holds and
-//! the draining VIPs. It removes all other VIPs. The VIPs of a guard never change, so a reload with other VIPs and a new daemon need a new guard, too.
+//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new
+//! guard inherits the holds and the draining VIPs. It removes all other VIPs. The VIPs of a guard
+//! never change, so a reload with other VIPs and a new daemon need a new guard, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,8 +16,8 @@ use crate::{Cause, Core, Input, Time, VipId, VipInstance};
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// A guard that has sent nothing for this long is asked for a sign of life. Together with its time for the answer this is shorter
-/// than the rest of a lease, so a draining VIP keeps its addresses.
+/// A guard that has sent nothing for this long is asked for a sign of life. Together with its time
+/// for the answer this is shorter than the rest of a lease, so a draining VIP keeps its addresses.
 const IDLE_TIME: Duration = Duration::from_millis(800);
 /// An idle guard has at least this time for the answer, because no client waits for it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +31,8 @@ pub enum Action {
     KillHung,
     /// Kill the guard, because it has an old configuration.
     KillOutdated,
-    /// Start a guard that continues with these VIPs. If that fails, the guard counts as [lost](Supervisor::lose).
+    /// Start a guard that continues with these VIPs. If that fails, the guard counts as
+    /// [lost](Supervisor::lose).
     Start(BTreeMap<VipId, Inherited>),
 }
 
@@ -37,7 +40,8 @@ pub enum Action {
 #[derive(Debug, Clone, Default)]
 pub struct Supervisor {
     state: State,
-    /// How long the guard may take for an answer. It needs microseconds, or reports that it is busy.
+    /// How long the guard may take for an answer. It needs microseconds, or reports that it is
+    /// busy.
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
@@ -68,8 +72,12 @@ enum Idle {
 enum State {
     #[default]
     Running,
-    /// `holds_end_at`: when the core has to give up the holds, if it may continue them without a guard.
-    Missing { restart_at: Time, holds_end_at: Option<Time> },
+    /// `holds_end_at`: when the core has to give up the holds, if it may continue them without a
+    /// guard.
+    Missing {
+        restart_at: Time,
+        holds_end_at: Option<Time>,
+    },
     /// The guard has not reported its start yet.
     Starting { inherited: BTreeSet<VipId> },
 }
@@ -77,13 +85,18 @@ enum State {
 impl Supervisor {
     /// The supervisor of a daemon whose first guard has started.
     pub fn new(core: &Core) -> Self {
-        Self { answer_timeout: core.timing().guard_timeout(), ..Self::default() }
+        Self {
+            answer_timeout: core.timing().guard_timeout(),
+            ..Self::default()
+        }
     }
 
-    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats what matters.
+    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats
+    /// what matters.
     pub fn record_order(&mut self, order: &VipOrder, now: Time) {
         match (&mut self.state, order) {
-            // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard removes its addresses.
+            // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard
+            // removes its addresses.
             (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
             (State::Missing { .. }, _)
             | (_, VipOrder::Announce { .. } | VipOrder::SetRing(_) | VipOrder::Route { .. }) => {}
@@ -91,7 +104,8 @@ impl Supervisor {
         }
     }
 
-    /// Starts the time for the guard's answer. The daemon may have paused since it recorded the orders.
+    /// Starts the time for the guard's answer. The daemon may have paused since it recorded the
+    /// orders.
     pub fn record_orders_sent(&mut self, now: Time) {
         if let Idle::Asking = self.idle {
             self.idle = Idle::AskedAt(now);
@@ -101,7 +115,8 @@ impl Supervisor {
         }
     }
 
-    /// Gives the guard more time for its answer: the daemon has paused, and so the guard may have paused, too.
+    /// Gives the guard more time for its answer: the daemon has paused, and so the guard may have
+    /// paused, too.
     pub fn extend_answer_time(&mut self, now: Time) {
         self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
         if let Idle::AskedAt(at) = &mut self.idle {
@@ -113,7 +128,8 @@ impl Supervisor {
         match self.state {
             // On a busy machine, the next guard would start no faster.
             State::Starting { .. } => (self.answer_timeout * 2).max(START_TIMEOUT),
-            // A guard without VIPs gets orders only for a takeover, which clients wait for. Its replacement costs nothing.
+            // A guard without VIPs gets orders only for a takeover, which clients wait for. Its
+            // replacement costs nothing.
             _ if self.present.is_empty() => self.answer_timeout.min(GUARD_ANSWER),
             _ => self.answer_timeout,
         }
@@ -123,9 +139,10 @@ impl Supervisor {
     pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
         (self.answer_due, self.idle) = (None, Idle::Reported);
         match report {
-            Report::Vip(vip, report) => {
-                self.handle_vip_report(*vip, report.clone(), core).into_iter().collect()
-            }
+            Report::Vip(vip, report) => self
+                .handle_vip_report(*vip, report.clone(), core)
+                .into_iter()
+                .collect(),
             Report::Started => self.handle_start(core),
             Report::FenceInstalled => vec![Input::FenceInstalled],
             _ => Vec::new(),
@@ -139,12 +156,26 @@ impl Supervisor {
             VipReport::Held { term, .. } if term != current_term => return None,
             VipReport::Held { until, .. } => Input::Held { vip, until },
             VipReport::Released => Input::Released { vip },
-            VipReport::Expired => Input::HoldLost { vip, cause: Cause::HoldExpired },
-            VipReport::Refused => Input::HoldLost { vip, cause: Cause::AddressRefused },
-            VipReport::Removed => Input::HoldLost { vip, cause: Cause::AddressRemoved },
-            VipReport::Probed { requested_at, competitors } => {
-                Input::AddressProbed { vip, requested_at, competitors }
-            }
+            VipReport::Expired => Input::HoldLost {
+                vip,
+                cause: Cause::HoldExpired,
+            },
+            VipReport::Refused => Input::HoldLost {
+                vip,
+                cause: Cause::AddressRefused,
+            },
+            VipReport::Removed => Input::HoldLost {
+                vip,
+                cause: Cause::AddressRemoved,
+            },
+            VipReport::Probed {
+                requested_at,
+                competitors,
+            } => Input::AddressProbed {
+                vip,
+                requested_at,
+                competitors,
+            },
             VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
             VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
             VipReport::Neighbour { address } => Input::Neighbour { vip, address },
@@ -163,18 +194,30 @@ impl Supervisor {
 
     /// A new guard has removed the addresses that it did not inherit.
     fn handle_start(&mut self, core: &Core) -> Vec<Input> {
-        let State::Starting { inherited } = &self.state else { return Vec::new() };
+        let State::Starting { inherited } = &self.state else {
+            return Vec::new();
+        };
         self.present.retain(|vip| inherited.contains(vip));
-        let lost = core.vips().iter().map(VipInstance::id).filter(|vip| !inherited.contains(vip));
-        let lost = lost.map(|vip| Input::HoldLost { vip, cause: Cause::GuardLost });
+        let lost = core
+            .vips()
+            .iter()
+            .map(VipInstance::id)
+            .filter(|vip| !inherited.contains(vip));
+        let lost = lost.map(|vip| Input::HoldLost {
+            vip,
+            cause: Cause::GuardLost,
+        });
         let inputs = lost.chain([Input::GuardRuns(true)]).collect();
         self.state = State::Running;
         inputs
     }
 
-    /// The guard has ended. The next one starts at once, except after one that was lost right after its start.
+    /// The guard has ended. The next one starts at once, except after one that was lost right after
+    /// its start.
     pub fn lose(&mut self, now: Time) {
-        let at_once = self.restarted_at.is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
+        let at_once = self
+            .restarted_at
+            .is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
         (self.answer_due, self.has_unsent_orders) = (None, false);
         self.state = State::Missing {
             restart_at: if at_once { now } else { now + RESTART_INTERVAL },
@@ -190,8 +233,12 @@ impl Supervisor {
 
     /// The first guard of a new daemon follows that of the old one.
     pub fn take_over(&mut self, core: &Core, now: Time) {
-        self.present =
-            core.vips().iter().filter(|vip| vip.hold_until().is_some()).map(VipInstance::id).collect();
+        self.present = core
+            .vips()
+            .iter()
+            .filter(|vip| vip.hold_until().is_some())
+            .map(VipInstance::id)
+            .collect();
         self.is_outdated = true;
         self.lose(now);
     }
@@ -202,10 +249,15 @@ impl Supervisor {
             core.record(Input::GuardRuns(false), now);
         }
         match self.state {
-            State::Missing { restart_at, holds_end_at } if now >= restart_at => {
+            State::Missing {
+                restart_at,
+                holds_end_at,
+            } if now >= restart_at => {
                 let vips = inherited_vips(core, holds_end_at, now);
                 let held = vips.iter().filter(|(_, vip)| vip.hold.is_some());
-                self.state = State::Starting { inherited: held.map(|(id, _)| *id).collect() };
+                self.state = State::Starting {
+                    inherited: held.map(|(id, _)| *id).collect(),
+                };
                 // The time for the start begins when the guard has got its configuration.
                 self.has_unsent_orders = true;
                 self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
@@ -215,7 +267,8 @@ impl Supervisor {
                 self.lose(now);
                 Some(Action::KillHung)
             }
-            // A guard that is starting first has to renew the leases. Otherwise they would end during a fast series of reloads.
+            // A guard that is starting first has to renew the leases. Otherwise they would end
+            // during a fast series of reloads.
             State::Running if self.is_outdated => {
                 self.restarted_at = None;
                 self.lose(now);
@@ -267,11 +320,24 @@ impl Supervisor {
     }
 }
 
-/// The VIPs that the kernel has. Right after the loss of a guard the core continues its holds without one, until `holds_end_at`.
-fn inherited_vips(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTreeMap<VipId, Inherited> {
+/// The VIPs that the kernel has. Right after the loss of a guard the core continues its holds
+/// without one, until `holds_end_at`.
+fn inherited_vips(
+    core: &mut Core,
+    holds_end_at: Option<Time>,
+    now: Time,
+) -> BTreeMap<VipId, Inherited> {
     if let Some(until) = holds_end_at {
-        let held = core.vips().iter().filter(|vip| vip.hold_until().is_some_and(|end| end < until));
-        let renewals: Vec<Input> = held.map(|vip| Input::Held { vip: vip.id(), until }).collect();
+        let held = core
+            .vips()
+            .iter()
+            .filter(|vip| vip.hold_until().is_some_and(|end| end < until));
+        let renewals: Vec<Input> = held
+            .map(|vip| Input::Held {
+                vip: vip.id(),
+                until,
+            })
+            .collect();
         for input in renewals {
             core.record(input, now);
         }
@@ -284,7 +350,16 @@ fn inherited_vips(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTr
             term: vip.term(),
         });
         let (ring, routed_until) = (vip.membership.ring, vip.membership.routed_until);
-        (vip.id(), Inherited { hold, is_draining: vip.is_draining(), ring, routed_until })
+        (
+            vip.id(),
+            Inherited {
+                hold,
+                is_draining: vip.is_draining(),
+                ring,
+                routed_until,
+            },
+        )
     });
-    vips.filter(|(_, vip)| *vip != Inherited::default()).collect()
+    vips.filter(|(_, vip)| *vip != Inherited::default())
+        .collect()
 }

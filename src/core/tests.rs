@@ -34,9 +34,16 @@ fn backend_settings(name: &str) -> BackendSettings {
 
 /// A VIP that tracks one service with weight 2 and each check with weight -10.
 fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
-    let weight = |weight| Weight { weight, reverse: false };
+    let weight = |weight| Weight {
+        weight,
+        reverse: false,
+    };
     let mut track = vec![(Tracked::Service(WEB), weight(2))];
-    track.extend(checks.iter().map(|name| (Tracked::Check(check(name)), weight(-10))));
+    track.extend(
+        checks
+            .iter()
+            .map(|name| (Tracked::Check(check(name)), weight(-10))),
+    );
     Settings {
         me: MemberId(1),
         name: "ha1".into(),
@@ -71,7 +78,14 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             backends: backends.iter().map(|name| backend_settings(name)).collect(),
             ..ServiceSettings::default()
         }],
-        checks: checks.iter().map(|name| CheckSettings { id: check(name), rise: 1, fall: 1 }).collect(),
+        checks: checks
+            .iter()
+            .map(|name| CheckSettings {
+                id: check(name),
+                rise: 1,
+                fall: 1,
+            })
+            .collect(),
     }
 }
 
@@ -86,16 +100,33 @@ struct Node {
 impl Node {
     /// A node that holds its VIP. Its backends are up, and its checks succeed.
     fn holding(settings: Settings) -> Self {
-        let (backends, checks) = (settings.services[0].backends.clone(), settings.checks.clone());
-        let mut node = Self { core: Core::new(settings, Time::ZERO), now: Time::ZERO, outputs: Vec::new() };
+        let (backends, checks) = (
+            settings.services[0].backends.clone(),
+            settings.checks.clone(),
+        );
+        let mut node = Self {
+            core: Core::new(settings, Time::ZERO),
+            now: Time::ZERO,
+            outputs: Vec::new(),
+        };
         node.handle(Input::GuardIncarnation(Incarnation([1; 16])));
-        node.handle(Input::Listening { service: WEB, listening: true });
-        node.handle(Input::Link { vip: VIP, state: LinkState::Up, mac: Mac([2; 6]) });
+        node.handle(Input::Listening {
+            service: WEB,
+            listening: true,
+        });
+        node.handle(Input::Link {
+            vip: VIP,
+            state: LinkState::Up,
+            mac: Mac([2; 6]),
+        });
         for backend in backends {
             node.check_backend(&backend.name, true);
         }
         for check in checks {
-            node.handle(Input::CommandChecked { check: check.id, success: true });
+            node.handle(Input::CommandChecked {
+                check: check.id,
+                success: true,
+            });
         }
         node.run_for(Duration::from_secs(5));
         assert_eq!(node.core.vips()[0].state(), VipState::Active);
@@ -131,18 +162,29 @@ impl Node {
     fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
-            self.now = self.core.next_deadline(self.now).max(self.now + Duration::from_millis(1));
+            self.now = self
+                .core
+                .next_deadline(self.now)
+                .max(self.now + Duration::from_millis(1));
             self.core.decide(self.now);
             self.carry_out_outputs();
         }
     }
 
     fn check_backend(&mut self, name: &str, success: bool) {
-        self.handle(Input::HealthChecked { backend: backend(name), address: Some(address(1)), success });
+        self.handle(Input::HealthChecked {
+            backend: backend(name),
+            address: Some(address(1)),
+            success,
+        });
     }
 
     fn verdicts(&self) -> Vec<Verdict> {
-        self.core.services()[0].backends().iter().map(Backend::verdict).collect()
+        self.core.services()[0]
+            .backends()
+            .iter()
+            .map(Backend::verdict)
+            .collect()
     }
 
     fn priority(&self) -> u8 {
@@ -152,7 +194,10 @@ impl Node {
     /// Whether the node holds the VIP and has not released it since the last reload.
     fn has_kept_vip(&self) -> bool {
         self.core.vips()[0].state() == VipState::Active
-            && !self.outputs.iter().any(|output| matches!(output, Output::Order(_, VipOrder::Release { .. })))
+            && !self
+                .outputs
+                .iter()
+                .any(|output| matches!(output, Output::Order(_, VipOrder::Release { .. })))
     }
 }
 
@@ -166,7 +211,10 @@ fn a_reload_of_the_same_settings_changes_nothing() {
         node.run_for(Duration::from_secs(1));
         assert!(node.has_kept_vip() && node.core.is_ready());
     }
-    assert_eq!((node.core.vips()[0].term(), node.priority()), (term, priority));
+    assert_eq!(
+        (node.core.vips()[0].term(), node.priority()),
+        (term, priority)
+    );
     assert_eq!(node.verdicts(), [Verdict::Up; 2]);
 }
 
@@ -184,7 +232,10 @@ fn backends_keep_their_health_and_new_ones_are_unknown() {
     let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
     (0..3).for_each(|_| node.check_backend("web1", false));
     node.reload(settings(101, &["web3", "web2", "web1"], &[]));
-    assert_eq!(node.verdicts(), [Verdict::Unknown, Verdict::Up, Verdict::Down]);
+    assert_eq!(
+        node.verdicts(),
+        [Verdict::Unknown, Verdict::Up, Verdict::Down]
+    );
     assert!(node.core.is_ready(), "a complete round stays complete");
     assert!(node.has_kept_vip());
     node.check_backend("web3", true);
@@ -230,7 +281,11 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
     node.reload(with_mail);
     assert!(node.has_kept_vip() && node.core.is_ready());
     assert_eq!((node.priority(), node.core.services().len()), (103, 2));
-    assert_eq!(node.verdicts(), [Verdict::Unknown], "the backend of the new service");
+    assert_eq!(
+        node.verdicts(),
+        [Verdict::Unknown],
+        "the backend of the new service"
+    );
     assert_eq!(node.core.services()[1].backends()[0].verdict(), Verdict::Up);
     node.reload(settings(101, &["web1"], &[]));
     assert!(node.has_kept_vip());
@@ -240,7 +295,11 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
 #[test]
 fn an_incomplete_round_waits_for_new_backends_too() {
     let mut core = Core::new(settings(101, &["web1", "web2"], &[]), Time::ZERO);
-    let checked = Input::HealthChecked { backend: backend("web1"), address: Some(address(1)), success: true };
+    let checked = Input::HealthChecked {
+        backend: backend("web1"),
+        address: Some(address(1)),
+        success: true,
+    };
     core.handle(checked, Time::ZERO);
     core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
     assert!(!core.services()[0].is_round_complete());
@@ -249,7 +308,10 @@ fn an_incomplete_round_waits_for_new_backends_too() {
 #[test]
 fn checks_keep_their_verdicts() {
     let mut node = Node::holding(settings(101, &["web1"], &["disk", "link"]));
-    node.handle(Input::CommandChecked { check: check("link"), success: false });
+    node.handle(Input::CommandChecked {
+        check: check("link"),
+        success: false,
+    });
     assert_eq!(node.priority(), 93);
     node.reload(settings(101, &["web1"], &["link", "new", "disk"]));
     let verdicts = ["link", "new", "disk"].map(|name| node.core.checks()[&check(name)].verdict());
@@ -269,18 +331,29 @@ fn a_new_check_releases_no_vip_before_its_first_result() {
         node.run_for(Duration::from_secs(1));
         assert!(node.has_kept_vip());
     }
-    node.handle(Input::CommandChecked { check: check("disk"), success: false });
+    node.handle(Input::CommandChecked {
+        check: check("disk"),
+        success: false,
+    });
     assert!(!node.has_kept_vip());
 }
 
 #[test]
 fn the_link_of_another_vip_does_not_matter() {
     let mut two = settings(101, &["web1"], &[]);
-    let other = VipSettings { id: VipId(2), name: "vi_2".into(), ..two.vips[0].clone() };
+    let other = VipSettings {
+        id: VipId(2),
+        name: "vi_2".into(),
+        ..two.vips[0].clone()
+    };
     two.vips.push(other);
     let mut node = Node::holding(two);
     for state in [LinkState::Up, LinkState::Down, LinkState::Up] {
-        node.handle(Input::Link { vip: VipId(2), state, mac: Mac([3; 6]) });
+        node.handle(Input::Link {
+            vip: VipId(2),
+            state,
+            mac: Mac([3; 6]),
+        });
         assert!(node.has_kept_vip() && node.core.is_ready(), "{state:?}");
     }
 }
@@ -289,17 +362,27 @@ fn the_link_of_another_vip_does_not_matter() {
 fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
     let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
     let set = |state, milliseconds| Input::Override {
-        target: OverrideTarget::Backend { service: "web".into(), backend: "web1".into() },
+        target: OverrideTarget::Backend {
+            service: "web".into(),
+            backend: "web1".into(),
+        },
         entry: Override {
             value: OverrideValue::State(state),
-            stamp: Stamp { milliseconds, writer: MemberId(1) },
+            stamp: Stamp {
+                milliseconds,
+                writer: MemberId(1),
+            },
             expires_unix_ms: None,
             expires_at: None,
         },
     };
     node.handle(set(AdminState::Maint, 1));
     for state in [LinkState::Down, LinkState::Up] {
-        node.handle(Input::Link { vip: VIP, state, mac: Mac([2; 6]) });
+        node.handle(Input::Link {
+            vip: VIP,
+            state,
+            mac: Mac([2; 6]),
+        });
     }
     node.check_backend("web2", true);
     assert!(node.core.is_ready());
@@ -311,10 +394,16 @@ fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
 fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
     let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
     let drain = |backend: &str, milliseconds| Input::Override {
-        target: OverrideTarget::Backend { service: "web".into(), backend: backend.into() },
+        target: OverrideTarget::Backend {
+            service: "web".into(),
+            backend: backend.into(),
+        },
         entry: Override {
             value: OverrideValue::State(AdminState::Drain),
-            stamp: Stamp { milliseconds, writer: MemberId(1) },
+            stamp: Stamp {
+                milliseconds,
+                writer: MemberId(1),
+            },
             expires_unix_ms: None,
             expires_at: None,
         },
@@ -322,33 +411,58 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
     node.handle(drain("web2", 1));
     node.handle(drain("web3", 2));
     node.reload(settings(101, &["web3", "web2"], &[]));
-    let states: Vec<_> = node.core.services()[0].backends().iter().map(Backend::admin).collect();
+    let states: Vec<_> = node.core.services()[0]
+        .backends()
+        .iter()
+        .map(Backend::admin)
+        .collect();
     assert_eq!(states, [AdminState::Drain; 2]);
 }
 
 /// The settings of the node that has written the files in `saved/`. It is its own majority.
 fn saved_settings() -> Settings {
-    Settings { majority_of: Some(1), ..settings(101, &["web1", "web2"], &["disk"]) }
+    Settings {
+        majority_of: Some(1),
+        ..settings(101, &["web1", "web2"], &["disk"])
+    }
 }
 
 /// A holder with a failed backend and a failed check.
 fn old_daemon() -> Node {
     let mut old = Node::holding(saved_settings());
     (0..3).for_each(|_| old.check_backend("web2", false));
-    old.handle(Input::FileChecked { check: check("disk"), number: 1 });
+    old.handle(Input::FileChecked {
+        check: check("disk"),
+        number: 1,
+    });
     old
 }
 
 fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
     // The new daemon has waited for the state.
     let mut core = Core::new(settings, now - Duration::from_secs(1));
-    core.restore(&serde_json::from_str(json).expect("a saved state"), Vec::new(), now);
-    assert!(core.vips()[0].candidacy().effective_priority > 1, "its first advertisement has its priority");
-    let mut node = Node { core, now, outputs: Vec::new() };
+    core.restore(
+        &serde_json::from_str(json).expect("a saved state"),
+        Vec::new(),
+        now,
+    );
+    assert!(
+        core.vips()[0].candidacy().effective_priority > 1,
+        "its first advertisement has its priority"
+    );
+    let mut node = Node {
+        core,
+        now,
+        outputs: Vec::new(),
+    };
     node.carry_out_outputs();
     node.run_for(Duration::from_secs(2));
     let is_transition = |output: &Output| matches!(output, Output::Transition(_));
-    assert!(node.has_kept_vip() && !node.outputs.iter().any(is_transition), "{:?}", node.outputs);
+    assert!(
+        node.has_kept_vip() && !node.outputs.iter().any(is_transition),
+        "{:?}",
+        node.outputs
+    );
     node
 }
 
@@ -356,20 +470,35 @@ fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
 fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     let mut old = old_daemon();
     let json = serde_json::to_string_pretty(&old.core.save(old.now)).expect("JSON has all types");
-    let changed = Settings { majority_of: Some(1), ..settings(50, &["web3", "web2", "web1"], &["disk"]) };
+    let changed = Settings {
+        majority_of: Some(1),
+        ..settings(50, &["web3", "web2", "web1"], &["disk"])
+    };
     let new = new_daemon(&json, changed, old.now);
-    assert_eq!(new.verdicts(), [Verdict::Unknown, Verdict::Down, Verdict::Up]);
-    assert_eq!((new.priority(), new.core.vips()[0].term()), (42, old.core.vips()[0].term()));
+    assert_eq!(
+        new.verdicts(),
+        [Verdict::Unknown, Verdict::Down, Verdict::Up]
+    );
+    assert_eq!(
+        (new.priority(), new.core.vips()[0].term()),
+        (42, old.core.vips()[0].term())
+    );
 }
 
 /// The JSON pointers of the values in `old` that `new` doesn't have.
 fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> Vec<String> {
-    let below = |key: &dyn ToString, old| lost_values(&format!("{path}/{}", key.to_string()), old, new);
+    let below =
+        |key: &dyn ToString, old| lost_values(&format!("{path}/{}", key.to_string()), old, new);
     match old {
-        serde_json::Value::Object(fields) => fields.iter().flat_map(|(key, old)| below(key, old)).collect(),
-        serde_json::Value::Array(items) => {
-            items.iter().enumerate().flat_map(|(n, old)| below(&n, old)).collect()
-        }
+        serde_json::Value::Object(fields) => fields
+            .iter()
+            .flat_map(|(key, old)| below(key, old))
+            .collect(),
+        serde_json::Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(n, old)| below(&n, old))
+            .collect(),
         value if new.pointer(path) == Some(value) => Vec::new(),
         _lost => vec![path.to_owned()],
     }
@@ -380,10 +509,16 @@ fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> 
 fn the_saved_state_of_version_0_3_0_is_read_without_loss() {
     let json = include_str!("saved/0.3.0.json");
     let state: SavedState = serde_json::from_str(json).expect("a saved state");
-    let (old, read) = (json.parse().expect("JSON"), serde_json::to_value(state).expect("JSON has all types"));
+    let (old, read) = (
+        json.parse().expect("JSON"),
+        serde_json::to_value(state).expect("JSON has all types"),
+    );
     assert_eq!(lost_values("", &old, &read), [""; 0]);
     let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
-    assert_eq!((new.verdicts(), new.priority()), (vec![Verdict::Up, Verdict::Down], 93));
+    assert_eq!(
+        (new.verdicts(), new.priority()),
+        (vec![Verdict::Up, Verdict::Down], 93)
+    );
 }
 
 #[test]
@@ -392,13 +527,21 @@ fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
         "votes":{"vips":[[1,{"promise":{},"received":{"2":{}}}]]},
         "services":{"list":[{"backends":[{"settings":{},"endpoints":[{"health":{},"advice":{}}]}]}]}}"#;
     let mut core = Core::new(saved_settings(), Time::ZERO);
-    core.restore(&serde_json::from_str(json).expect("a saved state"), Vec::new(), Time::ZERO);
+    core.restore(
+        &serde_json::from_str(json).expect("a saved state"),
+        Vec::new(),
+        Time::ZERO,
+    );
     assert_eq!(core.services()[0].backends().len(), 2);
 }
 
-/// How many instructions `work` needs in [`counted`] with each of the two sizes. For that the test with this name runs itself under
-/// valgrind. Returns `None` in that run, and without valgrind.
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "valgrind counts in another process")]
+/// How many instructions `work` needs in [`counted`] with each of the two sizes. For that the test
+/// with this name runs itself under valgrind. Returns `None` in that run, and without valgrind.
+#[allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "valgrind counts in another process"
+)]
 fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option<[u64; 2]> {
     const SIZE: &str = "CHINTHE_COUNTED_SIZE";
     if let Ok(size) = std::env::var(SIZE) {
@@ -407,7 +550,11 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
     }
     let count = |size: u32| {
         let output = std::process::Command::new("valgrind")
-            .args(["--tool=callgrind", "--callgrind-out-file=/dev/null", "--toggle-collect=*::counted"])
+            .args([
+                "--tool=callgrind",
+                "--callgrind-out-file=/dev/null",
+                "--toggle-collect=*::counted",
+            ])
             .arg(std::env::current_exe().unwrap())
             .arg(test)
             .env(SIZE, size.to_string())
@@ -415,11 +562,19 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
             .ok()?;
         let report = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{report}");
-        let count = report.lines().find_map(|line| line.split_once("Collected :")).expect("a count").1;
+        let count = report
+            .lines()
+            .find_map(|line| line.split_once("Collected :"))
+            .expect("a count")
+            .1;
         Some(count.trim().parse::<u64>().unwrap())
     };
     let [Some(few), Some(many)] = sizes.map(count) else {
-        std::io::Write::write_all(&mut std::io::stderr(), b"skipped: valgrind is not installed\n").unwrap();
+        std::io::Write::write_all(
+            &mut std::io::stderr(),
+            b"skipped: valgrind is not installed\n",
+        )
+        .unwrap();
         return None;
     };
     assert!(few > 0);
@@ -443,22 +598,47 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         let (backend, address) = (backend(names[names.len() - 1]), Some(address(1)));
         // A failure, the change of the verdict, the return, and results that change nothing.
         let results = [false, false, false, false, true, true, true, true];
-        let inputs = results.map(|success| Input::HealthChecked { backend, address, success });
-        counted(&mut Node::holding(settings(100, &names, &[])), inputs.into());
+        let inputs = results.map(|success| Input::HealthChecked {
+            backend,
+            address,
+            success,
+        });
+        counted(
+            &mut Node::holding(settings(100, &names, &[])),
+            inputs.into(),
+        );
     };
-    let Some([few, many]) = count_instructions("for_a_health_result", [10, 2000], work) else { return };
+    let Some([few, many]) = count_instructions("for_a_health_result", [10, 2000], work) else {
+        return;
+    };
     // A single pass over the backends for each result would add more than 100,000.
-    assert!(many < few + 30_000, "{few} instructions with 10 backends, {many} with 2,000");
+    assert!(
+        many < few + 30_000,
+        "{few} instructions with 10 backends, {many} with 2,000"
+    );
 }
 
 /// The holder of this many VIPs.
 fn holder_of(vips: u32) -> Node {
     let mut settings = settings(100, &["web1"], &[]);
     let first = settings.vips[0].clone();
-    settings.vips.extend((2..=vips).map(|id| VipSettings { id: VipId(u64::from(id)), ..first.clone() }));
-    let mut node = Node::holding(Settings { hang_timeout: Duration::from_secs(2), ..settings });
+    settings.vips.extend((2..=vips).map(|id| VipSettings {
+        id: VipId(u64::from(id)),
+        ..first.clone()
+    }));
+    let mut node = Node::holding(Settings {
+        hang_timeout: Duration::from_secs(2),
+        ..settings
+    });
     for vip in (2..=vips).map(|id| VipId(u64::from(id))) {
-        node.core.record(Input::Link { vip, state: LinkState::Up, mac: Mac([2; 6]) }, node.now);
+        node.core.record(
+            Input::Link {
+                vip,
+                state: LinkState::Up,
+                mac: Mac([2; 6]),
+            },
+            node.now,
+        );
     }
     node.run_for(Duration::from_secs(1));
     assert!(node.core.vips().iter().all(VipInstance::is_holding));
@@ -472,11 +652,17 @@ fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
         let until = node.core.vips()[0].hold_until().unwrap();
         counted(&mut node, vec![Input::Held { vip: VIP, until }; 8]);
     };
-    let Some([few, many]) = count_instructions("for_a_renewed_hold", [1, 250], work) else { return };
-    assert!(many < few + 30_000, "{few} instructions with one VIP, {many} with 250");
+    let Some([few, many]) = count_instructions("for_a_renewed_hold", [1, 250], work) else {
+        return;
+    };
+    assert!(
+        many < few + 30_000,
+        "{few} instructions with one VIP, {many} with 250"
+    );
 }
 
-/// An advertisement of a backup for all VIPs of `node`. It has priority 60 for the first `raised` of them, and 50 for the rest.
+/// An advertisement of a backup for all VIPs of `node`. It has priority 60 for the first `raised`
+/// of them, and 50 for the rest.
 fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
     let entry = |(index, vip): (usize, &VipInstance)| VipAdvertisement {
         vip: vip.id(),
@@ -491,7 +677,13 @@ fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
         ..Advertisement::default()
     });
     let (from, address, incarnation) = (MemberId(2), address(2).ip(), Incarnation::default());
-    Input::Received { from, address, incarnation, message, age: Duration::ZERO }
+    Input::Received {
+        from,
+        address,
+        incarnation,
+        message,
+        age: Duration::ZERO,
+    }
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! How long leases, holds, grants and the fence last, and how these times follow from `cluster.hang_timeout`.
+//! How long leases, holds, grants and the fence last, and how these times follow from
+//! `cluster.hang_timeout`.
 //!
-//! A hung daemon loses a VIP at the end of its *hold*. If the guard hangs too, the *fence* silences the VIP a little later. Without
-//! a fence the *lease* is the last limit: the kernel then removes the address.
+//! A hung daemon loses a VIP at the end of its *hold*. If the guard hangs too, the *fence* silences
+//! the VIP a little later. Without a fence the *lease* is the last limit: the kernel then removes
+//! the address.
 //!
 //! `PROTOCOL.md` has the reason for each timer of the election.
 //!
@@ -22,26 +24,32 @@ pub const SHORTEST_HANG_TIMEOUT: Duration = Duration::from_millis(100);
 /// The upper limit of `cluster.hang_timeout`.
 pub const LONGEST_HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The times of the most patient configuration.
-pub const SLOWEST: Timing = Timing { interval: Duration::from_secs(60), hang_timeout: LONGEST_HANG_TIMEOUT };
+pub const SLOWEST: Timing = Timing {
+    interval: Duration::from_secs(60),
+    hang_timeout: LONGEST_HANG_TIMEOUT,
+};
 
 /// The guard renews leases and firewall rules at this interval.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 /// A holder renews its holds at least this often.
 pub const HOLD_RENEWAL: Duration = Duration::from_millis(400);
-/// How much longer than a hold the fence stays open. A beacon can leave this late after the daemon has decided to send it.
+/// How much longer than a hold the fence stays open. A beacon can leave this late after the daemon
+/// has decided to send it.
 pub const FENCE_MARGIN: Duration = Duration::from_millis(20);
 /// A guard that is busy, or waits for the kernel, reports at this interval that it still works.
 pub const GUARD_HEARTBEAT: Duration = Duration::from_millis(20);
 /// How long the holds of a lost guard last at least without a new one.
 pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
-/// The time after a move until all clients send to the new holder. Until then new connections can arrive at the old one.
+/// The time after a move until all clients send to the new holder. Until then new connections can
+/// arrive at the old one.
 pub(super) const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
 /// The time between two probes while the address answers.
 pub(super) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
 /// Of two holds, one is surely the older one if it began this much earlier (R9).
 pub(super) const SENIORITY: Duration = Duration::from_secs(1);
-/// A holder releases the VIP this long before its grants expire, so that it can still send its resignation.
+/// A holder releases the VIP this long before its grants expire, so that it can still send its
+/// resignation.
 pub(super) const GRANT_MARGIN: Duration = Duration::from_millis(20);
 /// The usual wait for an answer of the guard, which comes within microseconds on an idle machine.
 pub(super) const GUARD_ANSWER: Duration = Duration::from_millis(200);
@@ -61,48 +69,69 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// How long the guard keeps a VIP after a renewal: a little longer than `hang_timeout`, and about three intervals at least.
+    /// How long the guard keeps a VIP after a renewal: a little longer than `hang_timeout`, and
+    /// about three intervals at least.
     pub const fn hold(self) -> Duration {
-        let beyond = min(fraction(self.hang_timeout, 1, 20), Duration::from_millis(100));
+        let beyond = min(
+            fraction(self.hang_timeout, 1, 20),
+            Duration::from_millis(100),
+        );
         max(
             self.hang_timeout.saturating_add(beyond),
             min(fraction(self.interval, 21, 8), THREE_LONG_INTERVALS),
         )
     }
 
-    /// The time between two probes of an address that doesn't answer. A packet that needs longer counts as lost.
+    /// The time between two probes of an address that doesn't answer. A packet that needs longer
+    /// counts as lost.
     pub const fn probe_interval(self) -> Duration {
-        Duration::from_micros(if self.interval.as_millis() <= 20 { 750 } else { 2500 })
+        Duration::from_micros(if self.interval.as_millis() <= 20 {
+            750
+        } else {
+            2500
+        })
     }
 
     /// How long a beacon of the holder keeps the fence open.
     pub const fn fence(self) -> Duration {
-        self.hold().saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
-            FENCE_MARGIN
-        } else {
-            // The hold can be renewed up to one interval after the last beacon.
-            self.interval.saturating_add(HOLD_RENEWAL)
-        })
+        self.hold()
+            .saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
+                FENCE_MARGIN
+            } else {
+                // The hold can be renewed up to one interval after the last beacon.
+                self.interval.saturating_add(HOLD_RENEWAL)
+            })
     }
 
-    /// How long a voter's promise lasts. A grant that arrives within 30 ms outlasts the fence of a beacon.
+    /// How long a voter's promise lasts. A grant that arrives within 30 ms outlasts the fence of a
+    /// beacon.
     pub const fn grant(self) -> Duration {
-        let for_fence = fraction(self.fence().saturating_add(Duration::from_millis(40)), 16, 15);
+        let for_fence = fraction(
+            self.fence().saturating_add(Duration::from_millis(40)),
+            16,
+            15,
+        );
         // Several requests in a row can be lost.
         let for_requests = min(fraction(self.interval, 5, 1), Duration::from_millis(2500));
         max(max(for_fence, for_requests), Duration::from_millis(500))
     }
 
-    /// How long the daemon waits for an answer of the guard. A new guard then has the rest of the hold to take over.
+    /// How long the daemon waits for an answer of the guard. A new guard then has the rest of the
+    /// hold to take over.
     pub const fn guard_timeout(self) -> Duration {
         let rest_of_hold = self.hold().saturating_sub(min(HOLD_RENEWAL, self.interval));
-        max(min(fraction(rest_of_hold, 3, 4), GUARD_ANSWER), fraction(self.hang_timeout, 1, 2))
+        max(
+            min(fraction(rest_of_hold, 3, 4), GUARD_ANSWER),
+            fraction(self.hang_timeout, 1, 2),
+        )
     }
 
     /// The lifetime of an address in the kernel, in whole seconds.
     pub const fn lease(self) -> Duration {
         let longest_hold = max(self.longest_hold(), self.hold_with_lost_guard());
-        let needed = longest_hold.saturating_add(LEASE_RENEWAL).saturating_add(LEASE_EARLY);
+        let needed = longest_hold
+            .saturating_add(LEASE_RENEWAL)
+            .saturating_add(LEASE_EARLY);
         Duration::from_secs(needed.as_millis().div_ceil(1000) as u64)
     }
 
@@ -121,18 +150,24 @@ impl Timing {
         self.lease().saturating_add(Duration::from_secs(3))
     }
 
-    /// How long after its last advertisement a node can answer for a VIP, at any interval and without a fence.
+    /// How long after its last advertisement a node can answer for a VIP, at any interval and
+    /// without a fence.
     pub const fn stale_time(self) -> Duration {
-        self.longest_hold().saturating_add(GUARD_ANSWER).saturating_add(self.longest_lease())
+        self.longest_hold()
+            .saturating_add(GUARD_ANSWER)
+            .saturating_add(self.longest_lease())
     }
 
     const fn longest_hold(self) -> Duration {
         max(self.hold(), THREE_LONG_INTERVALS)
     }
 
-    /// From the last renewal by a guard that hangs to the end of the hold that the daemon continues without it.
+    /// From the last renewal by a guard that hangs to the end of the hold that the daemon continues
+    /// without it.
     const fn hold_with_lost_guard(self) -> Duration {
-        HOLD_RENEWAL.saturating_add(self.guard_timeout()).saturating_add(HOLD_WITHOUT_GUARD)
+        HOLD_RENEWAL
+            .saturating_add(self.guard_timeout())
+            .saturating_add(HOLD_WITHOUT_GUARD)
     }
 
     const fn check(self) {
@@ -141,7 +176,9 @@ impl Timing {
         // A late daemon keeps its VIPs, and its fence stays open.
         assert!(self.hang_timeout.as_micros() < hold && hold < fence);
         // No node advertises an address that its kernel has removed.
-        assert!(renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease);
+        assert!(
+            renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease
+        );
         // The rules silence an address for as long as the kernel can have it.
         assert!(renewal + self.longest_lease().as_micros() < self.rule_lifetime().as_micros());
         // A new grant allows a beacon.
@@ -156,7 +193,11 @@ const _: () = {
     while interval.as_secs() < SLOWEST.interval.as_secs() {
         let mut hang_timeout = SHORTEST_HANG_TIMEOUT;
         while hang_timeout.as_millis() <= LONGEST_HANG_TIMEOUT.as_millis() {
-            Timing { interval, hang_timeout }.check();
+            Timing {
+                interval,
+                hang_timeout,
+            }
+            .check();
             hang_timeout = fraction(hang_timeout, 5, 2);
         }
         interval = fraction(interval, 3, 1);
@@ -164,19 +205,21 @@ const _: () = {
     SLOWEST.check();
 };
 
-/// How long a holder counts on a grant of this length. The difference covers clocks whose speeds differ by 6 %, and a guard that
-/// wakes late.
+/// How long a holder counts on a grant of this length. The difference covers clocks whose speeds
+/// differ by 6 %, and a guard that wakes late.
 pub(super) const fn grant_for_holder(grant: Duration) -> Duration {
     let margin = fraction(grant, 1, 16).saturating_add(Duration::from_millis(10));
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
 
-/// How long a claim of a node with this many VIPs lasts (R7): half of it for the probes, and half for the guard.
+/// How long a claim of a node with this many VIPs lasts (R7): half of it for the probes, and half
+/// for the guard.
 pub const fn claim_time(vips: usize) -> Duration {
     Duration::from_millis(500).saturating_add(acquisition_time(vips))
 }
 
-/// How long other nodes wait for such a claim (R3, R6). The difference covers the fence, and clocks whose rates differ by 6 %.
+/// How long other nodes wait for such a claim (R3, R6). The difference covers the fence, and clocks
+/// whose rates differ by 6 %.
 pub(super) const fn claim_wait(vips: usize) -> Duration {
     fraction(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }

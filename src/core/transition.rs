@@ -1,4 +1,5 @@
-//! The record of a VIP's change of state. Log lines, counters, traces and status are all derived from it.
+//! The record of a VIP's change of state. Log lines, counters, traces and status are all derived
+//! from it.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub struct Transition {
     pub phases: Option<Phases>,
 }
 
-/// The state of a VIP on one node, with the names of RFC 9568. Advertisements carry the position of a variant.
+/// The state of a VIP on one node, with the names of RFC 9568. Advertisements carry the position of
+/// a variant.
 #[derive(
     Debug,
     Clone,
@@ -48,7 +50,8 @@ pub struct Transition {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum VipState {
-    /// The node is not a candidate: it is starting, or something tracked with weight 0 is unhealthy (keepalived: FAULT).
+    /// The node is not a candidate: it is starting, or something tracked with weight 0 is unhealthy
+    /// (keepalived: FAULT).
     #[default]
     Initialize,
     /// The node is a candidate and does not hold the VIP.
@@ -64,7 +67,8 @@ impl VipState {
     }
 }
 
-/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements carry the position of a variant: add new ones at the end.
+/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements carry the position of
+/// a variant: add new ones at the end.
 #[derive(
     Debug,
     Clone,
@@ -91,7 +95,8 @@ pub enum Cause {
     HolderSilent,
     /// The holder resigned and named this node, or no better node took the VIP.
     Resignation,
-    /// Another node has a higher effective priority, or holds fewer of the VIPs that are spread over the nodes.
+    /// Another node has a higher effective priority, or holds fewer of the VIPs that are spread
+    /// over the nodes.
     Priority,
     /// An operator has moved the VIP.
     Moved,
@@ -145,7 +150,10 @@ impl Cause {
 
     /// Whether the node has lost its network, which may only be a pause.
     pub(super) const fn is_network_fault(self) -> bool {
-        matches!(self, Self::LinkDown | Self::ClientsUnreachable | Self::Isolated)
+        matches!(
+            self,
+            Self::LinkDown | Self::ClientsUnreachable | Self::Isolated
+        )
     }
 
     /// The name in logs and metrics.

@@ -7,10 +7,12 @@ use crate::guard::count_recent;
 
 /// The silence after which a process hangs, unless `hang_timeout` is longer.
 const SILENCE: Duration = Duration::from_secs(4);
-/// A busy forwarder is silent, too. After `conntrack -F` it restores all connections at once, and its end would lose the rest.
+/// A busy forwarder is silent, too. After `conntrack -F` it restores all connections at once, and
+/// its end would lose the rest.
 const TIME_PER_CONNECTION: Duration = Duration::from_millis(2);
 const LONGEST_WORK: Duration = Duration::from_secs(60);
-/// Each replacement within this time doubles the silence that is allowed: the next process may be just as slow.
+/// Each replacement within this time doubles the silence that is allowed: the next process may be
+/// just as slow.
 const MEMORY: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 4;
 
@@ -22,15 +24,22 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The process has started or has sent something, or the daemon has stalled and could not have noticed that.
+    /// The process has started or has sent something, or the daemon has stalled and could not have
+    /// noticed that.
     pub fn reset(&mut self, now: Time) {
         self.silent_since = now;
     }
 
-    /// Whether the process hangs. It then counts as replaced. `connections`: how many it has last reported.
+    /// Whether the process hangs. It then counts as replaced. `connections`: how many it has last
+    /// reported.
     pub fn take_hung(&mut self, hang_timeout: Duration, connections: u64, now: Time) -> bool {
-        let work = (TIME_PER_CONNECTION * u32::try_from(connections).unwrap_or(u32::MAX)).min(LONGEST_WORK);
-        let replacements = self.replaced_at.iter().filter(|at| now.since(**at) <= MEMORY).count();
+        let work = (TIME_PER_CONNECTION * u32::try_from(connections).unwrap_or(u32::MAX))
+            .min(LONGEST_WORK);
+        let replacements = self
+            .replaced_at
+            .iter()
+            .filter(|at| now.since(**at) <= MEMORY)
+            .count();
         let is_hung = now.since(self.silent_since)
             >= SILENCE.max(hang_timeout) * (1 << replacements.min(MAX_DOUBLINGS)) + work;
         if is_hung {
@@ -48,7 +57,8 @@ mod tests {
     fn a_process_with_many_connections_may_be_silent_for_longer() {
         let hung_at = [0, 10_000, u64::MAX].map(|connections| {
             let at = |second| Time::ZERO + Duration::from_secs(second);
-            (0..100).find(|second| Watch::default().take_hung(Duration::ZERO, connections, at(*second)))
+            (0..100)
+                .find(|second| Watch::default().take_hung(Duration::ZERO, connections, at(*second)))
         });
         assert_eq!(hung_at, [Some(4), Some(24), Some(64)]);
     }

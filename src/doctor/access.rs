@@ -1,4 +1,5 @@
-//! Whether the node can use its files and commands. It has another user than this shell, and its systemd unit hides directories.
+//! Whether the node can use its files and commands. It has another user than this shell, and its
+//! systemd unit hides directories.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -42,8 +43,12 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     let unit_user = match unit.and_then(|unit| Some((unit, unit.user()?))) {
         None => None,
         Some((unit, name)) if !geteuid().is_root() || unit.is_on("DynamicUser") => {
-            let message = format!("the files were not tried as `{name}`, the user of the systemd unit");
-            findings.push(Finding::skipped(message, "that needs root, and a unit without `DynamicUser`"));
+            let message =
+                format!("the files were not tried as `{name}`, the user of the systemd unit");
+            findings.push(Finding::skipped(
+                message,
+                "that needs root, and a unit without `DynamicUser`",
+            ));
             None
         }
         Some((unit, name)) => {
@@ -53,55 +58,115 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
                     let hint = format!(
                         "`useradd --system --no-create-home {name}` creates the user, `groupadd` a group"
                     );
-                    return vec![Finding::error(format!("the systemd unit can't start: {error}"), hint)];
+                    return vec![Finding::error(
+                        format!("the systemd unit can't start: {error}"),
+                        hint,
+                    )];
                 }
             }
         }
     };
     let daemon_user = match unit.and_then(Unit::user) {
         Some(_) => unit_user.clone(),
-        None => User::find(case.config.user.as_deref()).ok().filter(|user| user.ids().is_some()),
+        None => User::find(case.config.user.as_deref())
+            .ok()
+            .filter(|user| user.ids().is_some()),
     };
     if let Some(unit) = unit {
-        findings.extend(check_files(case, unit, &View { unit: Some(unit), user: unit_user }));
+        findings.extend(check_files(
+            case,
+            unit,
+            &View {
+                unit: Some(unit),
+                user: unit_user,
+            },
+        ));
     }
-    let daemon = View { unit, user: daemon_user };
+    let daemon = View {
+        unit,
+        user: daemon_user,
+    };
     for check in &case.config.checks {
         if let CheckKind::File(file) = &check.kind {
-            findings.extend(daemon.try_use(&format!("the file of check `{}`", check.name), file, Use::Read));
+            findings.extend(daemon.try_use(
+                &format!("the file of check `{}`", check.name),
+                file,
+                Use::Read,
+            ));
         }
     }
-    findings.extend(commands(case).iter().filter_map(|(owner, command)| daemon.try_command(owner, command)));
+    findings.extend(
+        commands(case)
+            .iter()
+            .filter_map(|(owner, command)| daemon.try_command(owner, command)),
+    );
     if findings.is_empty() && unit.is_some() {
-        findings.push(Finding::ok("the systemd unit can use all files and commands"));
+        findings.push(Finding::ok(
+            "the systemd unit can use all files and commands",
+        ));
     }
     findings
 }
 
 /// The files of the start. `files` judges their content, and reports those that are missing.
 fn check_files(case: &Case, unit: &Unit, view: &View<'_>) -> Vec<Finding> {
-    let (admin, next_secret) = (&case.config.admin, config::next_secret_path(&case.secret_file));
-    let tls = admin.node_port.as_ref().and_then(|port| port.tls_files.as_ref());
+    let (admin, next_secret) = (
+        &case.config.admin,
+        config::next_secret_path(&case.secret_file),
+    );
+    let tls = admin
+        .node_port
+        .as_ref()
+        .and_then(|port| port.tls_files.as_ref());
     let files = [
-        ("the binary", unit.program().filter(|program| program.is_absolute()), Use::Run),
+        (
+            "the binary",
+            unit.program().filter(|program| program.is_absolute()),
+            Use::Run,
+        ),
         ("the configuration", Some(unit.config_file()), Use::Read),
-        ("the secret", Some(case.secret_file.as_path()), Use::ReadPrivate),
-        ("the next secret", Some(next_secret.as_path()), Use::ReadPrivate),
+        (
+            "the secret",
+            Some(case.secret_file.as_path()),
+            Use::ReadPrivate,
+        ),
+        (
+            "the next secret",
+            Some(next_secret.as_path()),
+            Use::ReadPrivate,
+        ),
         ("the token", admin.token_file.as_deref(), Use::ReadPrivate),
-        ("the certificate", tls.map(|[certificate, _]| certificate.as_path()), Use::Read),
-        ("the certificate's key", tls.map(|[_, key]| key.as_path()), Use::ReadPrivate),
+        (
+            "the certificate",
+            tls.map(|[certificate, _]| certificate.as_path()),
+            Use::Read,
+        ),
+        (
+            "the certificate's key",
+            tls.map(|[_, key]| key.as_path()),
+            Use::ReadPrivate,
+        ),
     ];
-    let mut findings: Vec<Finding> =
-        files.into_iter().filter_map(|(what, path, purpose)| view.try_use(what, path?, purpose)).collect();
-    let of_checks: BTreeSet<_> =
-        case.config.clone().client_certificates().flat_map(|client| client.files.clone()).collect();
+    let mut findings: Vec<Finding> = files
+        .into_iter()
+        .filter_map(|(what, path, purpose)| view.try_use(what, path?, purpose))
+        .collect();
+    let of_checks: BTreeSet<_> = case
+        .config
+        .clone()
+        .client_certificates()
+        .flat_map(|client| client.files.clone())
+        .collect();
     findings.extend(
         of_checks
             .iter()
             .filter_map(|file| view.try_use("the client certificate of a check", file, Use::Read)),
     );
-    if let Some(folder) =
-        admin.socket.as_deref().and_then(Path::parent).filter(|folder| !unit.provides(folder))
+    if let Some(folder) = admin
+        .socket
+        .as_deref()
+        .and_then(Path::parent)
+        .filter(|folder| !unit.provides(folder))
     {
         let what = "the directory of `admin.socket`";
         findings.extend(if unit.protects(folder) {
@@ -128,12 +193,22 @@ fn commands(case: &Case) -> BTreeSet<(String, &[String])> {
     for service in &case.config.services {
         for backend in &service.backends {
             if let HealthCheckKind::Exec(command) = &backend.check.kind {
-                commands.insert((format!("the health check of `{}`", service.name), &command[..]));
+                commands.insert((
+                    format!("the health check of `{}`", service.name),
+                    &command[..],
+                ));
             }
         }
     }
     for vip in &case.config.vips {
-        let config::Notify { always, master, backup, fault, stop, .. } = &vip.notify;
+        let config::Notify {
+            always,
+            master,
+            backup,
+            fault,
+            stop,
+            ..
+        } = &vip.notify;
         commands.extend(
             [always, master, backup, fault, stop]
                 .map(|command| (format!("`notify` of `{}`", vip.name), &command[..])),
@@ -147,16 +222,28 @@ impl View<'_> {
     fn try_command(&self, owner: &str, command: &[String]) -> Option<Finding> {
         let (name, arguments) = command.split_first()?;
         let Some(program) = self.find_program(name) else {
-            let hint =
-                "install it, or write its whole path: the daemon may have another `PATH` than this shell";
-            return Some(Finding::error(format!("the command of {owner}, `{name}`, doesn't exist"), hint));
+            let hint = "install it, or write its whole path: the daemon may have another `PATH` than this shell";
+            return Some(Finding::error(
+                format!("the command of {owner}, `{name}`, doesn't exist"),
+                hint,
+            ));
         };
-        let files: Vec<&Path> =
-            arguments.iter().map(Path::new).filter(|file| file.is_absolute() && file.is_file()).collect();
+        let files: Vec<&Path> = arguments
+            .iter()
+            .map(Path::new)
+            .filter(|file| file.is_absolute() && file.is_file())
+            .collect();
         let is_code = |file: &&Path| {
-            is_script(file) || file.extension().is_some_and(|ending| ending == "sh" || ending == "py")
+            is_script(file)
+                || file
+                    .extension()
+                    .is_some_and(|ending| ending == "sh" || ending == "py")
         };
-        let mut scripts = files.iter().copied().chain([program.as_path()]).filter(is_code);
+        let mut scripts = files
+            .iter()
+            .copied()
+            .chain([program.as_path()])
+            .filter(is_code);
         let what = format!("the command of {owner}");
         self.try_use(&what, &program, Use::Run)
             .or_else(|| scripts.find_map(|script| self.try_use(&what, script, Use::Read)))
@@ -185,12 +272,18 @@ impl View<'_> {
             return Some(self.absolute(Path::new(name)))
                 .filter(|file| !matches!(file.try_exists(), Ok(false)));
         }
-        let folders = self.unit.map(Unit::search_path).or_else(|| env::var("PATH").ok())?;
-        env::split_paths(&folders).map(|folder| folder.join(name)).find(|file| file.is_file())
+        let folders = self
+            .unit
+            .map(Unit::search_path)
+            .or_else(|| env::var("PATH").ok())?;
+        env::split_paths(&folders)
+            .map(|folder| folder.join(name))
+            .find(|file| file.is_file())
     }
 
     fn absolute(&self, path: &Path) -> PathBuf {
-        self.unit.map_or_else(|| path.to_owned(), |unit| unit.absolute(path))
+        self.unit
+            .map_or_else(|| path.to_owned(), |unit| unit.absolute(path))
     }
 
     /// Why the process can't use the file. Of the missing files, only a program is reported.
@@ -210,7 +303,10 @@ impl View<'_> {
             let hint = format!(
                 "move it, for example to /etc/chinthe, or change `{setting}` with `systemctl edit chinthe`"
             );
-            return Some(Finding::error(format!("{what}, `{shown}`, is hidden by the systemd unit"), hint));
+            return Some(Finding::error(
+                format!("{what}, `{shown}`, is hidden by the systemd unit"),
+                hint,
+            ));
         }
         let user = self.user.as_ref()?;
         let name = user.name()?;
@@ -218,33 +314,52 @@ impl View<'_> {
             Use::Read => (Access::READ_OK, "read", "chmod a+r".to_owned()),
             Use::ReadPrivate => (Access::READ_OK, "read", format!("chown {name}")),
             Use::Run => (Access::EXEC_OK, "run", "chmod a+rx".to_owned()),
-            Use::Create => (Access::WRITE_OK | Access::EXEC_OK, "write to", format!("install -d -o {name}")),
+            Use::Create => (
+                Access::WRITE_OK | Access::EXEC_OK,
+                "write to",
+                format!("install -d -o {name}"),
+            ),
         };
         let is_denied = |path: &Path, rights| {
             let tried = user.run(|| access(path, rights).map_err(io::Error::from));
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied)
         };
-        let tried =
-            if purpose == Use::Create { file.ancestors().find(|folder| folder.exists())? } else { &file };
+        let tried = if purpose == Use::Create {
+            file.ancestors().find(|folder| folder.exists())?
+        } else {
+            &file
+        };
         if !is_denied(tried, rights) {
             return None;
         }
         let target = file.canonicalize().unwrap_or_default();
         let closed = [&file, &target].into_iter().find_map(|path| {
-            path.ancestors().skip(1).filter(|folder| is_denied(folder, Access::EXEC_OK)).last()
+            path.ancestors()
+                .skip(1)
+                .filter(|folder| is_denied(folder, Access::EXEC_OK))
+                .last()
         });
         let hint = match closed {
             Some(folder) => {
-                format!("the user can't enter a directory above it: `chmod a+x {}`", folder.display())
+                format!(
+                    "the user can't enter a directory above it: `chmod a+x {}`",
+                    folder.display()
+                )
             }
             None => format!("`{repair} {shown}`"),
         };
-        Some(Finding::error(format!("the daemon's user `{name}` can't {verb} {what}, `{shown}`"), hint))
+        Some(Finding::error(
+            format!("the daemon's user `{name}` can't {verb} {what}, `{shown}`"),
+            hint,
+        ))
     }
 }
 
-/// Whether the program gets another user or capabilities at its start. The daemon's commands get neither.
+/// Whether the program gets another user or capabilities at its start. The daemon's commands get
+/// neither.
 fn grants_privileges(program: &Path) -> bool {
-    program.metadata().is_ok_and(|file| file.mode() & SET_USER_ID != 0)
+    program
+        .metadata()
+        .is_ok_and(|file| file.mode() & SET_USER_ID != 0)
         || getxattr(program, "security.capability", &mut [0; 32][..]).is_ok()
 }

@@ -11,30 +11,44 @@ use chinthe_health as health;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let services = case.config.services.iter().filter(|service| service.transport == Transport::Tcp);
-    in_parallel(services, |service| judge(service, in_parallel(&service.backends, connect))).concat()
+    let services = case
+        .config
+        .services
+        .iter()
+        .filter(|service| service.transport == Transport::Tcp);
+    in_parallel(services, |service| {
+        judge(service, in_parallel(&service.backends, connect))
+    })
+    .concat()
 }
 
-/// Tries the addresses until one accepts connections on the backend's port, and on that of its health check.
+/// Tries the addresses until one accepts connections on the backend's port, and on that of its
+/// health check.
 fn connect(backend: &Backend) -> Result<(), String> {
     let addresses: Vec<SocketAddr> = match &backend.address {
         Endpoint::Address(address) => vec![*address],
         Endpoint::Name(name, port) => resolve(name, *port)?,
         Endpoint::Service(name) => {
             let hosts = health::look_up_blocking(name, CONNECT_TIMEOUT)?;
-            let addresses = hosts.iter().filter_map(|(host, port)| resolve(host, *port).ok());
+            let addresses = hosts
+                .iter()
+                .filter_map(|(host, port)| resolve(host, *port).ok());
             addresses.flatten().collect()
         }
     };
     let connect_to = |address: SocketAddr| {
         let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        connected.map(drop).map_err(|error| format!("{address}: {error}"))
+        connected
+            .map(drop)
+            .map_err(|error| format!("{address}: {error}"))
     };
     let mut outcome = Err("its name has no address".to_owned());
     for address in addresses {
         let check = &backend.check;
-        let checked =
-            SocketAddr::new(check.address.unwrap_or(address.ip()), check.port.unwrap_or(address.port()));
+        let checked = SocketAddr::new(
+            check.address.unwrap_or(address.ip()),
+            check.port.unwrap_or(address.port()),
+        );
         outcome = connect_to(address);
         if outcome.is_ok() && checked != address {
             outcome = connect_to(checked);
@@ -57,13 +71,27 @@ fn judge(service: &Service, outcomes: Vec<Result<(), String>>) -> Vec<Finding> {
     }
     let answering = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
     if answering == count {
-        return vec![Finding::ok(format!("service `{name}`: all {count} backends accept connections"))];
+        return vec![Finding::ok(format!(
+            "service `{name}`: all {count} backends accept connections"
+        ))];
     }
-    let failed = service.backends.iter().zip(outcomes).filter_map(|(backend, outcome)| {
-        let message = format!("backend `{name}/{}` is not reachable: {}", backend.name, outcome.err()?);
-        let hint = "start its program, or open its port for this node";
-        Some(if answering == 0 { Finding::error(message, hint) } else { Finding::warning(message, hint) })
-    });
+    let failed = service
+        .backends
+        .iter()
+        .zip(outcomes)
+        .filter_map(|(backend, outcome)| {
+            let message = format!(
+                "backend `{name}/{}` is not reachable: {}",
+                backend.name,
+                outcome.err()?
+            );
+            let hint = "start its program, or open its port for this node";
+            Some(if answering == 0 {
+                Finding::error(message, hint)
+            } else {
+                Finding::warning(message, hint)
+            })
+        });
     failed.collect()
 }
 
@@ -78,7 +106,13 @@ mod tests {
         let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
         let service = &config.services[0];
         let levels = |outcomes: &[bool]| -> Vec<Level> {
-            let result = |ok: &bool| if *ok { Ok(()) } else { Err("connection refused".to_owned()) };
+            let result = |ok: &bool| {
+                if *ok {
+                    Ok(())
+                } else {
+                    Err("connection refused".to_owned())
+                }
+            };
             judge(service, outcomes.iter().map(result).collect())
                 .into_iter()
                 .map(|finding| finding.level)

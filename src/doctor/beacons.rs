@@ -1,4 +1,5 @@
-//! Whether beacons arrive: the advertisements that the holder of a VIP also sends by multicast on the VIP's network.
+//! Whether beacons arrive: the advertisements that the holder of a VIP also sends by multicast on
+//! the VIP's network.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -20,19 +21,21 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     let held_elsewhere = case.vips_on_networks().filter_map(|vip| {
         let holder = holder(case, vip).filter(|holder| *holder != case.identity.name)?;
         let patience = vip.advertisement_interval * 4;
-        (patience <= PATIENCE).then_some((vip.interface.on(&case.identity.name)?, (holder, patience)))
+        (patience <= PATIENCE)
+            .then_some((vip.interface.on(&case.identity.name)?, (holder, patience)))
     });
     let held_elsewhere: BTreeMap<_, _> = held_elsewhere.collect();
-    let findings =
-        in_parallel(held_elsewhere, |(interface, (holder, patience))| judge(interface, &holder, patience));
+    let findings = in_parallel(held_elsewhere, |(interface, (holder, patience))| {
+        judge(interface, &holder, patience)
+    });
     findings.into_iter().flatten().collect()
 }
 
 fn judge(interface: &str, holder: &str, patience: Duration) -> Option<Finding> {
     match receive(interface, patience) {
-        Ok(()) => {
-            Some(Finding::ok(format!("multicast advertisements of `{holder}` arrive on `{interface}`")))
-        }
+        Ok(()) => Some(Finding::ok(format!(
+            "multicast advertisements of `{holder}` arrive on `{interface}`"
+        ))),
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
             Some(Finding::warning(
                 format!("no multicast advertisements of `{holder}` arrive on `{interface}`"),

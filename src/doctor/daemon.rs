@@ -7,17 +7,28 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     let Some(status) = &case.status else {
         return vec![Finding::ok("chinthe doesn't run on this host yet")];
     };
-    let mut findings = vec![Finding::ok(format!("chinthe runs here as node `{}`", status.node))];
+    let mut findings = vec![Finding::ok(format!(
+        "chinthe runs here as node `{}`",
+        status.node
+    ))];
     // A failed check is among the problems.
-    for vip in
-        status.vips.iter().filter(|vip| vip.path_checks.values().all(|verdict| *verdict == Verdict::Up))
-    {
+    for vip in status.vips.iter().filter(|vip| {
+        vip.path_checks
+            .values()
+            .all(|verdict| *verdict == Verdict::Up)
+    }) {
         findings.extend(
-            vip.path_text().map(|results| Finding::ok(format!("the path check of `{}` {results}", vip.name))),
+            vip.path_text()
+                .map(|results| Finding::ok(format!("the path check of `{}` {results}", vip.name))),
         );
     }
-    let shares = status.vips.iter().filter_map(|vip| Some((&vip.name, vip.shares_text()?)));
-    findings.extend(shares.map(|(name, shares)| Finding::ok(format!("the shares of `{name}`: {shares}"))));
+    let shares = status
+        .vips
+        .iter()
+        .filter_map(|vip| Some((&vip.name, vip.shares_text()?)));
+    findings.extend(
+        shares.map(|(name, shares)| Finding::ok(format!("the shares of `{name}`: {shares}"))),
+    );
     for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
         findings.push(if problem.kind.degrades() {

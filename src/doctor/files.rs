@@ -13,7 +13,10 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// A file of an installation from the source, and the file of the package that it hides.
 const HIDING: [(&str, &str); 2] = [
     ("/usr/local/bin/chinthe", "/usr/bin/chinthe"),
-    ("/etc/systemd/system/chinthe.service", "/usr/lib/systemd/system/chinthe.service"),
+    (
+        "/etc/systemd/system/chinthe.service",
+        "/usr/lib/systemd/system/chinthe.service",
+    ),
 ];
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
@@ -48,7 +51,10 @@ fn check_configuration(case: &Case) -> Finding {
     let file = case.file.display();
     match std::fs::metadata(&case.file) {
         Ok(metadata) if metadata.mode() & WRITABLE_BY_OTHERS != 0 => Finding::warning(
-            format!("`{file}` can be changed by other users (mode {:03o})", metadata.mode() & 0o777),
+            format!(
+                "`{file}` can be changed by other users (mode {:03o})",
+                metadata.mode() & 0o777
+            ),
             format!("`chmod go-w {file}`: its checks are commands that the daemon runs"),
         ),
         _ => Finding::ok(format!("`{file}` is valid")),
@@ -58,13 +64,23 @@ fn check_configuration(case: &Case) -> Finding {
 fn check_secret(case: &Case) -> Finding {
     let path = &case.secret_file;
     if case.unit.is_some() && path.to_string_lossy().contains('%') {
-        let message = format!("secret `{}`: only systemd can resolve this path", path.display());
-        return Finding::skipped(message, "`journalctl -u chinthe` shows whether the node can read it");
+        let message = format!(
+            "secret `{}`: only systemd can resolve this path",
+            path.display()
+        );
+        return Finding::skipped(
+            message,
+            "`journalctl -u chinthe` shows whether the node can read it",
+        );
     }
     let is_forbidden =
         config::files::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     match config::read_secret(path) {
-        Ok(secret) => Finding::ok(format!("secret `{}`: {} bytes", path.display(), secret.as_bytes().len())),
+        Ok(secret) => Finding::ok(format!(
+            "secret `{}`: {} bytes",
+            path.display(),
+            secret.as_bytes().len()
+        )),
         Err(failure) if is_forbidden => Finding::skipped(
             format!("{failure}, so the other nodes were not asked"),
             "run this command as root",

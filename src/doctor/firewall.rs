@@ -1,7 +1,8 @@
 //! Whether the host's firewall has the node's ports open: ufw, firewalld or plain nftables.
 //!
-//! A host can't send itself a packet from outside. So this module reads the firewall's own listing. A port counts as open if a rule
-//! accepts it from any source; the path checks of a running cluster find the remaining faults.
+//! A host can't send itself a packet from outside. So this module reads the firewall's own listing.
+//! A port counts as open if a rule accepts it from any source; the path checks of a running cluster
+//! find the remaining faults.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -39,13 +40,20 @@ struct Firewall {
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     if !rustix::process::geteuid().is_root() {
-        return vec![Finding::skipped("only root can read the firewall", "run `sudo chinthe doctor`")];
+        return vec![Finding::skipped(
+            "only root can read the firewall",
+            "run `sudo chinthe doctor`",
+        )];
     }
     let managed = || read_ufw(&run("ufw", &["status", "verbose"])?);
     let firewalls = match managed().or_else(|| find_firewalld(case)) {
         Some(firewall) => vec![firewall],
         None => {
-            let family = if case.identity.address.is_ipv4() { "ip" } else { "ip6" };
+            let family = if case.identity.address.is_ipv4() {
+                "ip"
+            } else {
+                "ip6"
+            };
             read_nftables(
                 &run("nft", &["--numeric", "--terse", "list", "ruleset"]).unwrap_or_default(),
                 family,
@@ -53,10 +61,14 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         }
     };
     let needed = needed_ports(case);
-    firewalls.iter().map(|firewall| firewall.judge(&needed)).collect()
+    firewalls
+        .iter()
+        .map(|firewall| firewall.judge(&needed))
+        .collect()
 }
 
-/// The ports at which packets from other machines arrive. Those of `forward = "kernel"` pass the forward chain instead.
+/// The ports at which packets from other machines arrive. Those of `forward = "kernel"` pass the
+/// forward chain instead.
 fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
     let config = &case.config;
     let mut ports = BTreeSet::from([("udp", chinthe_peers::PORT)]);
@@ -64,10 +76,23 @@ fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),
     }));
-    ports.extend(config.admin.node_port.as_ref().map(|node| ("tcp", node.port)));
-    for service in config.services.iter().filter(|service| service.forward == Forward::Proxy) {
+    ports.extend(
+        config
+            .admin
+            .node_port
+            .as_ref()
+            .map(|node| ("tcp", node.port)),
+    );
+    for service in config
+        .services
+        .iter()
+        .filter(|service| service.forward == Forward::Proxy)
+    {
         let protocol = service.transport.as_str();
-        let public = service.listen.iter().filter(|address| !address.ip().is_loopback());
+        let public = service
+            .listen
+            .iter()
+            .filter(|address| !address.ip().is_loopback());
         ports.extend(public.map(|address| (protocol, address.port())));
     }
     ports
@@ -83,7 +108,10 @@ impl Firewall {
         let mut closed: Vec<Ports> = Vec::new();
         for &(protocol, port) in needed {
             match closed.last_mut() {
-                _ if self.open.iter().any(|(open, ports)| *open == protocol && ports.contains(&port)) => {}
+                _ if self
+                    .open
+                    .iter()
+                    .any(|(open, ports)| *open == protocol && ports.contains(&port)) => {}
                 Some((last, ports)) if *last == protocol && *ports.end() == port - 1 => {
                     *ports = *ports.start()..=port;
                 }
@@ -93,9 +121,14 @@ impl Firewall {
         if closed.is_empty() {
             return Finding::ok(format!("{name} has a rule for each port of this node"));
         }
-        let listed: Vec<String> =
-            closed.iter().map(|(protocol, ports)| format!("{}/{protocol}", range(ports, '-'))).collect();
-        let mut commands: Vec<String> = closed.iter().map(|ports| self.command_to_open(ports)).collect();
+        let listed: Vec<String> = closed
+            .iter()
+            .map(|(protocol, ports)| format!("{}/{protocol}", range(ports, '-')))
+            .collect();
+        let mut commands: Vec<String> = closed
+            .iter()
+            .map(|ports| self.command_to_open(ports))
+            .collect();
         commands.extend(match self.kind {
             Kind::Ufw => None,
             Kind::Firewalld { .. } => Some("sudo firewall-cmd --reload".into()),
@@ -103,10 +136,16 @@ impl Firewall {
                 Some("# Add the same rules to /etc/nftables.conf, for the next boot.".into())
             }
         });
-        let hint = format!("to open the ports, run:\n           {}", commands.join("\n           "));
+        let hint = format!(
+            "to open the ports, run:\n           {}",
+            commands.join("\n           ")
+        );
         if self.has_other_rules {
             return Finding::warning(
-                format!("{name} may block {}: no rule names the port", listed.join(", ")),
+                format!(
+                    "{name} may block {}: no rule names the port",
+                    listed.join(", ")
+                ),
                 hint,
             );
         }
@@ -123,7 +162,10 @@ impl Firewall {
                 )
             }
             Kind::Nftables { chain } => {
-                format!("sudo nft insert rule {chain} {protocol} dport {} accept", range(ports, '-'))
+                format!(
+                    "sudo nft insert rule {chain} {protocol} dport {} accept",
+                    range(ports, '-')
+                )
             }
         }
     }
@@ -138,8 +180,14 @@ impl Firewall {
             return;
         };
         let list = after.replace(", ", ",").replace("{ ", "");
-        let protocol = PROTOCOLS.into_iter().find(|protocol| before.ends_with(protocol)).unwrap_or_default();
-        let ports = parse_ports(&format!("{}/{protocol}", list.split(' ').next().unwrap_or_default()));
+        let protocol = PROTOCOLS
+            .into_iter()
+            .find(|protocol| before.ends_with(protocol))
+            .unwrap_or_default();
+        let ports = parse_ports(&format!(
+            "{}/{protocol}",
+            list.split(' ').next().unwrap_or_default()
+        ));
         // A named set or a map has the ports.
         self.has_other_rules |= ports.is_empty();
         self.open.extend(ports);
@@ -148,7 +196,11 @@ impl Firewall {
 
 fn range(ports: &RangeInclusive<u16>, separator: char) -> String {
     let (first, last) = (ports.start(), ports.end());
-    if first == last { first.to_string() } else { format!("{first}{separator}{last}") }
+    if first == last {
+        first.to_string()
+    } else {
+        format!("{first}{separator}{last}")
+    }
 }
 
 /// Reads `80`, `80,443/tcp`, `8000:8099/udp` or `8000-8099/udp`. Other words have no ports.
@@ -158,38 +210,65 @@ fn parse_ports(word: &str) -> Vec<Ports> {
         let (first, last) = item.split_once([':', '-']).unwrap_or((item, item));
         Some(first.parse().ok()?..=last.parse().ok()?)
     });
-    let protocols = PROTOCOLS.into_iter().filter(|known| protocol.is_empty() || *known == protocol);
-    protocols.flat_map(|protocol| ranges.clone().map(move |ports| (protocol, ports))).collect()
+    let protocols = PROTOCOLS
+        .into_iter()
+        .filter(|known| protocol.is_empty() || *known == protocol);
+    protocols
+        .flat_map(|protocol| ranges.clone().map(move |ports| (protocol, ports)))
+        .collect()
 }
 
 /// The output of a command that exists and succeeds.
 fn run(program: &str, arguments: &[&str]) -> Option<String> {
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    let output = Command::new(program)
+        .args(arguments)
+        .env("LC_ALL", "C")
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Reads the output of `ufw status verbose`. `None` if ufw is inactive, or allows incoming packets by default.
+/// Reads the output of `ufw status verbose`. `None` if ufw is inactive, or allows incoming packets
+/// by default.
 fn read_ufw(status: &str) -> Option<Firewall> {
-    let destinations =
-        status.lines().filter_map(|line| line.split_once("ALLOW IN").or(line.split_once("LIMIT IN")));
-    let rules: Vec<Vec<Ports>> =
-        destinations.map(|(to, _)| to.split(' ').flat_map(parse_ports).collect()).collect();
+    let destinations = status
+        .lines()
+        .filter_map(|line| line.split_once("ALLOW IN").or(line.split_once("LIMIT IN")));
+    let rules: Vec<Vec<Ports>> = destinations
+        .map(|(to, _)| to.split(' ').flat_map(parse_ports).collect())
+        .collect();
     let has_other_rules = rules.iter().any(Vec::is_empty);
     let drops = status.contains("Status: active") && !status.contains("allow (incoming)");
-    drops.then(|| Firewall { kind: Kind::Ufw, open: rules.concat(), has_other_rules })
+    drops.then(|| Firewall {
+        kind: Kind::Ufw,
+        open: rules.concat(),
+        has_other_rules,
+    })
 }
 
 /// The zone of the first VIP's interface, or else the default zone.
 fn find_firewalld(case: &Case) -> Option<Firewall> {
     let ask = |option: String| run("firewall-cmd", &[&option]);
     let default = ask("--get-default-zone".into())?;
-    let interface = case.vips_on_networks().find_map(|vip| vip.interface.on(&case.identity.name));
-    let zone = interface.and_then(|name| ask(format!("--get-zone-of-interface={name}"))).unwrap_or(default);
+    let interface = case
+        .vips_on_networks()
+        .find_map(|vip| vip.interface.on(&case.identity.name));
+    let zone = interface
+        .and_then(|name| ask(format!("--get-zone-of-interface={name}")))
+        .unwrap_or(default);
     let listing = ask(format!("--info-zone={}", zone.trim()))?;
-    let services = in_parallel(values(&listing, "services:"), |name| ask(format!("--info-service={name}")));
+    let services = in_parallel(values(&listing, "services:"), |name| {
+        ask(format!("--info-service={name}"))
+    });
     // Such a zone takes the packets of its sources from the zone of the interface.
     let has_other_rules = ask("--get-active-zones".into())?.contains("sources:");
-    let listing = services.into_iter().flatten().fold(listing.clone(), |all, service| all + &service);
+    let listing = services
+        .into_iter()
+        .flatten()
+        .fold(listing.clone(), |all, service| all + &service);
     Some(read_firewalld(zone.trim(), &listing, has_other_rules))
 }
 
@@ -199,8 +278,9 @@ fn read_firewalld(zone: &str, listing: &str, mut has_other_rules: bool) -> Firew
     if values(listing, "target:").any(|target| target == "ACCEPT") {
         open.extend(parse_ports("1-65535"));
     }
-    for rule in
-        listing.lines().filter(|line| line.trim_start().starts_with("rule ") && line.contains(" accept"))
+    for rule in listing
+        .lines()
+        .filter(|line| line.trim_start().starts_with("rule ") && line.contains(" accept"))
     {
         let value = |key: &str| rule.split_once(key)?.1.split('"').next();
         match value("port port=\"").zip(value("protocol=\"")) {
@@ -208,7 +288,11 @@ fn read_firewalld(zone: &str, listing: &str, mut has_other_rules: bool) -> Firew
             None => has_other_rules = true,
         }
     }
-    Firewall { kind: Kind::Firewalld { zone: zone.into() }, open, has_other_rules }
+    Firewall {
+        kind: Kind::Firewalld { zone: zone.into() },
+        open,
+        has_other_rules,
+    }
 }
 
 /// The words of all lines that begin with `key`.
@@ -219,11 +303,14 @@ fn values<'a>(listing: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
         .flat_map(str::split_whitespace)
 }
 
-/// Reads the output of `nft list ruleset`: one firewall for each table of `family` or `inet` whose input chain drops by default.
+/// Reads the output of `nft list ruleset`: one firewall for each table of `family` or `inet` whose
+/// input chain drops by default.
 fn read_nftables(ruleset: &str, family: &str) -> Vec<Firewall> {
     let read_table = |table: &str| {
         let (name, _) = table.strip_prefix("table ")?.split_once(" {")?;
-        name.split(' ').next().filter(|own| [family, "inet"].contains(own))?;
+        name.split(' ')
+            .next()
+            .filter(|own| [family, "inet"].contains(own))?;
         let chains = || table.split("\tchain ").skip(1);
         let drops = |line: &str| {
             let mut words = line.split_whitespace().skip_while(|word| {
@@ -231,13 +318,21 @@ fn read_nftables(ruleset: &str, family: &str) -> Vec<Firewall> {
             });
             line.contains("policy drop") || matches!(words.next(), Some("drop" | "reject"))
         };
-        let input = chains().find(|chain| chain.contains("hook input") && chain.lines().any(drops))?;
+        let input =
+            chains().find(|chain| chain.contains("hook input") && chain.lines().any(drops))?;
         let chain = format!("{name} {}", input.split(' ').next()?);
-        let mut firewall =
-            Firewall { kind: Kind::Nftables { chain }, open: Vec::new(), has_other_rules: false };
+        let mut firewall = Firewall {
+            kind: Kind::Nftables { chain },
+            open: Vec::new(),
+            has_other_rules: false,
+        };
         // The input chain can jump to each chain without a hook.
-        let reached = chains().filter(|chain| !chain.contains(" hook ")).chain([input]);
-        reached.flat_map(str::lines).for_each(|rule| firewall.add_nftables_rule(rule));
+        let reached = chains()
+            .filter(|chain| !chain.contains(" hook "))
+            .chain([input]);
+        reached
+            .flat_map(str::lines)
+            .for_each(|rule| firewall.add_nftables_rule(rule));
         Some(firewall)
     };
     ruleset.split("\n}\n").filter_map(read_table).collect()
@@ -249,8 +344,20 @@ mod tests {
 
     /// What `doctor` prints for a node with these ports, with single spaces.
     fn report(firewall: &Firewall) -> String {
-        let needed = [("tcp", 80), ("tcp", 443), ("tcp", 8001), ("udp", 53), ("udp", 7780), ("udp", 7781)];
-        firewall.judge(&needed.into()).to_string().split_whitespace().collect::<Vec<_>>().join(" ")
+        let needed = [
+            ("tcp", 80),
+            ("tcp", 443),
+            ("tcp", 8001),
+            ("udp", 53),
+            ("udp", 7780),
+            ("udp", 7781),
+        ];
+        firewall
+            .judge(&needed.into())
+            .to_string()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -266,7 +373,10 @@ mod tests {
             "error ufw blocks 7780-7781/udp hint: to open the ports, run: sudo ufw allow 7780:7781/udp"
         );
         let with_subnet = format!("{status}Anywhere  ALLOW IN  192.0.2.0/24\n");
-        assert!(report(&read_ufw(&with_subnet).unwrap()).starts_with("warning ufw may block 7780-7781/udp"));
+        assert!(
+            report(&read_ufw(&with_subnet).unwrap())
+                .starts_with("warning ufw may block 7780-7781/udp")
+        );
         assert!(read_ufw("Status: inactive\n").is_none());
         assert!(read_ufw(&status.replace("deny (", "allow (")).is_none());
     }
@@ -282,7 +392,14 @@ mod tests {
              sudo firewall-cmd --permanent --zone=public --add-port=443/tcp \
              sudo firewall-cmd --permanent --zone=public --add-port=7781/udp sudo firewall-cmd --reload"
         );
-        assert!(report(&read_firewalld("trusted", "trusted\n  target: ACCEPT\n", false)).starts_with("ok"));
+        assert!(
+            report(&read_firewalld(
+                "trusted",
+                "trusted\n  target: ACCEPT\n",
+                false
+            ))
+            .starts_with("ok")
+        );
     }
 
     #[test]
@@ -295,11 +412,18 @@ mod tests {
                  \tchain more {{\n\t\tmeta l4proto {{ 6, 17 }} th dport 53 accept\n\t\tudp dport 7780-7781 accept\n\t}}\n\n\
                  \tchain output {{\n\t\ttype filter hook output priority 0; policy drop;\n\t\ttcp dport 443 accept\n\t}}\n}}\n"
             );
-            read_nftables(&ruleset, "ip").iter().map(report).collect::<String>()
+            read_nftables(&ruleset, "ip")
+                .iter()
+                .map(report)
+                .collect::<String>()
         };
-        for report in [table("drop", ""), table("accept", "counter packets 1 bytes 60 reject")] {
+        for report in [
+            table("drop", ""),
+            table("accept", "counter packets 1 bytes 60 reject"),
+        ] {
             assert!(
-                report.starts_with("error nftables (chain `inet filter input`) blocks 443/tcp hint"),
+                report
+                    .starts_with("error nftables (chain `inet filter input`) blocks 443/tcp hint"),
                 "{report}"
             );
             assert!(

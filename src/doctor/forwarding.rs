@@ -5,13 +5,21 @@ use chinthe_config::Forward;
 use chinthe_privileged::forwarding::{dropping_chains, missing_for};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    if case.config.services.iter().all(|service| service.forward != Forward::Kernel) {
+    if case
+        .config
+        .services
+        .iter()
+        .all(|service| service.forward != Forward::Kernel)
+    {
         return Vec::new();
     }
     let mut findings = vec![match missing_for(&case.config, &case.identity.name) {
         None => Finding::ok("the kernel forwards packets"),
         Some(missing) => Finding::error(
-            format!("the kernel does not forward connections: {}", missing.reason),
+            format!(
+                "the kernel does not forward connections: {}",
+                missing.reason
+            ),
             missing.hint,
         ),
     }];

@@ -18,13 +18,20 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
                 continue;
             }
         };
-        let interface = case.interfaces.iter().find(|interface| interface.name == *name);
+        let interface = case
+            .interfaces
+            .iter()
+            .find(|interface| interface.name == *name);
         if seen.insert(name) {
             findings.push(check_interface(name, interface, &case.interfaces));
             findings.extend(check_outside_vrf(name).err().map(Finding::from));
         }
         if let Some(interface) = interface {
-            findings.extend(vip.addresses.iter().map(|address| check_subnet(vip, address, interface)));
+            findings.extend(
+                vip.addresses
+                    .iter()
+                    .map(|address| check_subnet(vip, address, interface)),
+            );
         }
     }
     findings
@@ -32,8 +39,10 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 fn check_own_address(case: &Case) -> Finding {
     let (name, own) = (&case.identity.name, case.identity.address);
-    let is_here =
-        case.interfaces.iter().any(|interface| interface.addresses.iter().any(|at| at.addr() == own));
+    let is_here = case
+        .interfaces
+        .iter()
+        .any(|interface| interface.addresses.iter().any(|at| at.addr() == own));
     if !is_here {
         return Finding::error(
             format!("{own}, the address of node `{name}`, is not an address of this host"),
@@ -57,19 +66,31 @@ fn check_own_address(case: &Case) -> Finding {
 
 fn check_interface(name: &str, interface: Option<&Interface>, all: &[Interface]) -> Finding {
     let Some(interface) = interface else {
-        let names: Vec<String> = all.iter().map(|interface| format!("`{}`", interface.name)).collect();
+        let names: Vec<String> = all
+            .iter()
+            .map(|interface| format!("`{}`", interface.name))
+            .collect();
         return Finding::error(
             format!("this host has no interface `{name}`"),
-            format!("it has {}; `interface = {{ NODE = \"…\" }}` sets one for each node", names.join(", ")),
+            format!(
+                "it has {}; `interface = {{ NODE = \"…\" }}` sets one for each node",
+                names.join(", ")
+            ),
         );
     };
     let addresses: Vec<String> = interface.addresses.iter().map(IpNet::to_string).collect();
     match (interface.is_up, interface.has_carrier) {
-        (false, _) => Finding::error(format!("`{name}` is down"), format!("`ip link set {name} up`")),
-        (true, false) => {
-            Finding::error(format!("`{name}` has no carrier"), "check the cable and the switch port")
+        (false, _) => Finding::error(
+            format!("`{name}` is down"),
+            format!("`ip link set {name} up`"),
+        ),
+        (true, false) => Finding::error(
+            format!("`{name}` has no carrier"),
+            "check the cable and the switch port",
+        ),
+        (true, true) if addresses.is_empty() => {
+            Finding::ok(format!("`{name}` is up, without an address"))
         }
-        (true, true) if addresses.is_empty() => Finding::ok(format!("`{name}` is up, without an address")),
         (true, true) => Finding::ok(format!("`{name}` is up, with {}", addresses.join(", "))),
     }
 }
@@ -78,7 +99,10 @@ fn check_subnet(vip: &Vip, address: &VipAddress, interface: &Interface) -> Findi
     let (vip, ip, name) = (&vip.name, address.ip, &interface.name);
     let written = address.subnet().map(|(_, prefix)| prefix);
     // The address itself doesn't count as a network.
-    let own = interface.addresses.iter().find(|own| own.addr() != ip && own.contains(&ip));
+    let own = interface
+        .addresses
+        .iter()
+        .find(|own| own.addr() != ip && own.contains(&ip));
     match (own.map(IpNet::prefix_len), written) {
         (Some(actual), Some(written)) if written != actual => Finding::warning(
             format!("`{vip}`: {ip}/{written} is in the network of `{name}`, which is a /{actual}"),
@@ -103,14 +127,24 @@ mod tests {
     use crate::doctor::Level;
 
     fn interface() -> Interface {
-        let addresses =
-            ["192.168.56.21/24", "192.168.56.69/32"].map(|at| at.parse().expect("a network")).into();
-        Interface { name: "eth1".into(), is_up: true, has_carrier: true, addresses }
+        let addresses = ["192.168.56.21/24", "192.168.56.69/32"]
+            .map(|at| at.parse().expect("a network"))
+            .into();
+        Interface {
+            name: "eth1".into(),
+            is_up: true,
+            has_carrier: true,
+            addresses,
+        }
     }
 
     fn level_of(address: &str, prefix: Option<u8>) -> Level {
-        let (config, _) = chinthe_config::parse(&chinthe_config::example(), "example").expect("it is valid");
-        let address = VipAddress { ip: address.parse().expect("an address"), prefix };
+        let (config, _) =
+            chinthe_config::parse(&chinthe_config::example(), "example").expect("it is valid");
+        let address = VipAddress {
+            ip: address.parse().expect("an address"),
+            prefix,
+        };
         check_subnet(&config.vips[0], &address, &interface()).level
     }
 
@@ -121,16 +155,25 @@ mod tests {
         assert_eq!(level_of("192.168.56.69", Some(32)), Level::Ok);
         assert_eq!(level_of("192.168.56.69", Some(16)), Level::Warning);
         assert_eq!(level_of("192.168.57.69", None), Level::Warning);
-        assert_eq!(level_of("192.168.57.69", Some(24)), Level::Ok, "the holder adds the route");
+        assert_eq!(
+            level_of("192.168.57.69", Some(24)),
+            Level::Ok,
+            "the holder adds the route"
+        );
     }
 
     #[test]
     fn every_host_has_a_loopback_interface() {
         let all = interfaces::list();
-        let loopback = all.iter().find(|interface| interface.name == "lo").expect("`lo`");
+        let loopback = all
+            .iter()
+            .find(|interface| interface.name == "lo")
+            .expect("`lo`");
         if loopback.is_up {
             assert!(
-                loopback.addresses.contains(&IpNet::new_assert([127, 0, 0, 1].into(), 8)),
+                loopback
+                    .addresses
+                    .contains(&IpNet::new_assert([127, 0, 0, 1].into(), 8)),
                 "{loopback:?}"
             );
         }
@@ -138,11 +181,29 @@ mod tests {
 
     #[test]
     fn an_interface_that_is_missing_or_down_is_an_error() {
-        assert_eq!(check_interface("eth7", None, &[interface()]).level, Level::Error);
-        let down = Interface { is_up: false, ..interface() };
-        assert_eq!(check_interface("eth1", Some(&down), &[]).level, Level::Error);
-        let unplugged = Interface { has_carrier: false, ..interface() };
-        assert_eq!(check_interface("eth1", Some(&unplugged), &[]).level, Level::Error);
-        assert_eq!(check_interface("eth1", Some(&interface()), &[]).level, Level::Ok);
+        assert_eq!(
+            check_interface("eth7", None, &[interface()]).level,
+            Level::Error
+        );
+        let down = Interface {
+            is_up: false,
+            ..interface()
+        };
+        assert_eq!(
+            check_interface("eth1", Some(&down), &[]).level,
+            Level::Error
+        );
+        let unplugged = Interface {
+            has_carrier: false,
+            ..interface()
+        };
+        assert_eq!(
+            check_interface("eth1", Some(&unplugged), &[]).level,
+            Level::Error
+        );
+        assert_eq!(
+            check_interface("eth1", Some(&interface()), &[]).level,
+            Level::Ok
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What the kernel offers and allows: its features, the fence, sysctls, limits, permissions and the clock.
+//! What the kernel offers and allows: its features, the fence, sysctls, limits, permissions and the
+//! clock.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +18,8 @@ use chinthe_report::status::Fence;
 
 /// With fewer file descriptors, fewer than 2000 clients can be connected.
 const FEW_FILES: u64 = 4096;
-/// The hard limit that systemd sets without `LimitNOFILE`. The daemon raises its soft limit to the hard one.
+/// The hard limit that systemd sets without `LimitNOFILE`. The daemon raises its soft limit to the
+/// hard one.
 const DEFAULT_UNIT_FILES: u64 = 524_288;
 /// The flag of adjtimex(2) for a clock that no time server corrects.
 const STA_UNSYNC: i32 = 0x40;
@@ -36,7 +38,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 #[allow(unsafe_code)]
 fn check_clock() -> Finding {
-    // SAFETY: all fields of `timex` are numbers, so zeros are valid. With `modes` 0 the call only reads.
+    // SAFETY: all fields of `timex` are numbers, so zeros are valid. With `modes` 0 the call only
+    // reads.
     let status = unsafe {
         let mut clock: libc::timex = std::mem::zeroed();
         libc::adjtimex(&raw mut clock);
@@ -54,22 +57,43 @@ fn check_clock() -> Finding {
 /// The limits of the running daemon, or else of its systemd unit, or else of this shell.
 fn check_limits(case: &Case) -> Vec<Finding> {
     let daemon = case.status.as_ref().and_then(|_| daemon_process(case));
-    let files_of =
-        |folder: &str| limit(&fs::read_to_string(format!("{folder}/limits")).ok()?, "Max open files");
-    let (owner, files, has_realtime) = match (daemon.map(|process| format!("/proc/{process}")), &case.unit) {
-        (Some(folder), _) => ("the daemon", files_of(&folder), Some(has_realtime_thread(&folder))),
-        (None, Some(unit)) => (
-            "the systemd unit",
-            Some(unit.limit("LimitNOFILE").unwrap_or(DEFAULT_UNIT_FILES)),
-            unit.user().map(|_| unit.limit("LimitRTPRIO") >= u64::try_from(DRIVER_PRIORITY).ok()),
-        ),
-        (None, None) => ("a program that this shell starts", files_of("/proc/self"), None),
+    let files_of = |folder: &str| {
+        limit(
+            &fs::read_to_string(format!("{folder}/limits")).ok()?,
+            "Max open files",
+        )
     };
+    let (owner, files, has_realtime) =
+        match (daemon.map(|process| format!("/proc/{process}")), &case.unit) {
+            (Some(folder), _) => (
+                "the daemon",
+                files_of(&folder),
+                Some(has_realtime_thread(&folder)),
+            ),
+            (None, Some(unit)) => (
+                "the systemd unit",
+                Some(unit.limit("LimitNOFILE").unwrap_or(DEFAULT_UNIT_FILES)),
+                unit.user()
+                    .map(|_| unit.limit("LimitRTPRIO") >= u64::try_from(DRIVER_PRIORITY).ok()),
+            ),
+            (None, None) => (
+                "a program that this shell starts",
+                files_of("/proc/self"),
+                None,
+            ),
+        };
     let mut findings = Vec::new();
     if let Some(files) = files {
-        let clients = case.config.proxy.max_connections.map(|clients| clients as u64);
+        let clients = case
+            .config
+            .proxy
+            .max_connections
+            .map(|clients| clients as u64);
         let needed = clients.map_or(FEW_FILES, |clients| clients.saturating_mul(2) + 100);
-        let message = format!("{owner} may open {files} files, which is enough for {} clients", files / 2);
+        let message = format!(
+            "{owner} may open {files} files, which is enough for {} clients",
+            files / 2
+        );
         findings.push(if files >= needed {
             Finding::ok(message)
         } else {
@@ -88,7 +112,8 @@ fn check_limits(case: &Case) -> Vec<Finding> {
     }
     let queue = sysctl("net/core/somaxconn");
     let backlog = i64::from(case.config.proxy.backlog);
-    if let Some(queue) = queue.filter(|queue| *queue < backlog && !case.config.services.is_empty()) {
+    if let Some(queue) = queue.filter(|queue| *queue < backlog && !case.config.services.is_empty())
+    {
         findings.push(Finding::warning(
             format!(
                 "net.core.somaxconn is {queue}: fewer new clients can wait than `proxy.backlog`, {backlog}"
@@ -107,12 +132,17 @@ fn daemon_process(case: &Case) -> Option<i32> {
 }
 
 fn has_realtime_thread(folder: &str) -> bool {
-    let threads = fs::read_dir(format!("{folder}/task")).into_iter().flatten().flatten();
-    let mut states = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
+    let threads = fs::read_dir(format!("{folder}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut states =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
     states.any(|state| realtime_priority(&state).is_some_and(|priority| priority > 0))
 }
 
-/// The field `rt_priority` of /proc/PID/stat, see `proc_pid_stat(5)`. The name before it can contain spaces.
+/// The field `rt_priority` of /proc/PID/stat, see `proc_pid_stat(5)`. The name before it can
+/// contain spaces.
 fn realtime_priority(state: &str) -> Option<u32> {
     let (_, after_name) = state.rsplit_once(") ")?;
     after_name.split(' ').nth(37)?.parse().ok()
@@ -131,8 +161,12 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
     if case.status.is_some() {
         return None;
     }
-    let uses_low_port =
-        case.config.services.iter().flat_map(|service| &service.listen).any(|at| at.port() < 1024);
+    let uses_low_port = case
+        .config
+        .services
+        .iter()
+        .flat_map(|service| &service.listen)
+        .any(|at| at.port() < 1024);
     let mut needed = Vec::new();
     if !case.config.vips.is_empty() {
         needed.push((CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN"));
@@ -143,21 +177,30 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
     }
     if let Some(unit) = case.unit.as_ref().filter(|unit| unit.user().is_some()) {
         let is_granted = |name: &&str| unit.words("AmbientCapabilities").any(|word| word == *name);
-        let missing: Vec<&str> =
-            needed.iter().map(|(_, name)| *name).filter(|name| !is_granted(name)).collect();
+        let missing: Vec<&str> = needed
+            .iter()
+            .map(|(_, name)| *name)
+            .filter(|name| !is_granted(name))
+            .collect();
         return Some(if missing.is_empty() {
             Finding::ok("the systemd unit grants the capabilities that the daemon needs")
         } else {
             // The program's file may have them.
             Finding::warning(
-                format!("the systemd unit doesn't grant {}, which the daemon needs", missing.join(", ")),
+                format!(
+                    "the systemd unit doesn't grant {}, which the daemon needs",
+                    missing.join(", ")
+                ),
                 "set `AmbientCapabilities` as config/chinthe.service does",
             )
         });
     }
     let own = capabilities(None).ok()?.effective;
-    let missing: Vec<&str> =
-        needed.iter().filter(|(one, _)| !own.contains(*one)).map(|(_, name)| *name).collect();
+    let missing: Vec<&str> = needed
+        .iter()
+        .filter(|(one, _)| !own.contains(*one))
+        .map(|(_, name)| *name)
+        .collect();
     Some(if missing.is_empty() {
         Finding::ok("this user may run the daemon")
     } else if rustix::process::geteuid().is_root() {
@@ -167,7 +210,10 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
         )
     } else {
         Finding::skipped(
-            format!("this user lacks {}, which the daemon needs", missing.join(", ")),
+            format!(
+                "this user lacks {}, which the daemon needs",
+                missing.join(", ")
+            ),
             "config/chinthe.service gives them to the daemon; or run it as root",
         )
     })
@@ -181,9 +227,15 @@ fn check_features(case: &Case) -> Vec<Finding> {
             false => Finding::warning(feature.lack(), feature.hint()),
         })
     };
-    KernelFeature::used_by(&case.config).map(check).collect::<io::Result<_>>().unwrap_or_else(|error| {
-        vec![Finding::skipped(format!("the kernel's features: {error}"), "run `chinthe doctor` as root")]
-    })
+    KernelFeature::used_by(&case.config)
+        .map(check)
+        .collect::<io::Result<_>>()
+        .unwrap_or_else(|error| {
+            vec![Finding::skipped(
+                format!("the kernel's features: {error}"),
+                "run `chinthe doctor` as root",
+            )]
+        })
 }
 
 /// The fence of the running daemon. It can be off although the kernel has all that it needs.
@@ -192,7 +244,10 @@ fn check_fence(case: &Case) -> Option<Finding> {
     Some(match vip.fence {
         Fence::On => Finding::ok("the fence is on"),
         Fence::Off => Finding::warning(
-            format!("the fence is off: {}", vip.fence_missing.as_deref().unwrap_or("unknown reason")),
+            format!(
+                "the fence is off: {}",
+                vip.fence_missing.as_deref().unwrap_or("unknown reason")
+            ),
             "without it a VIP can answer for some seconds after daemon and guard were killed together",
         ),
     })
@@ -204,7 +259,8 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
     let mut has_ipv6: BTreeMap<&String, bool> = BTreeMap::new();
     for vip in case.vips_on_networks() {
         if let Some(name) = vip.interface.on(&case.identity.name) {
-            *has_ipv6.entry(name).or_default() |= vip.addresses.iter().any(|address| address.ip.is_ipv6());
+            *has_ipv6.entry(name).or_default() |=
+                vip.addresses.iter().any(|address| address.ip.is_ipv6());
         }
     }
     let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
@@ -220,18 +276,32 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
         if ipv4("arp_ignore") == Some(8) {
             findings.push(Finding::error(
                 format!("`{name}` never answers ARP: net.ipv4.conf.{name}.arp_ignore is 8"),
-                format!("`sysctl -w {}=0`, also for `all`", interface_setting("ipv4", name, "arp_ignore")),
+                format!(
+                    "`sysctl -w {}=0`, also for `all`",
+                    interface_setting("ipv4", name, "arp_ignore")
+                ),
             ));
         }
-        // The guard routes the replies of a VIP through its own interface if the gateway is in its subnet.
+        // The guard routes the replies of a VIP through its own interface if the gateway is in its
+        // subnet.
         let is_rerouted = |default: &str| {
-            let vips =
-                case.config.vips.iter().filter(|vip| vip.interface.on(&case.identity.name) == Some(name));
-            let mut addresses = vips.flat_map(|vip| &vip.addresses).filter(|address| address.ip.is_ipv4());
+            let vips = case
+                .config
+                .vips
+                .iter()
+                .filter(|vip| vip.interface.on(&case.identity.name) == Some(name));
+            let mut addresses = vips
+                .flat_map(|vip| &vip.addresses)
+                .filter(|address| address.ip.is_ipv4());
             addresses.all(|address| has_subnet_with(&routes, default, address.ip))
-                && case.config.services.iter().all(|service| service.forward == Forward::Proxy)
+                && case
+                    .config
+                    .services
+                    .iter()
+                    .all(|service| service.forward == Forward::Proxy)
         };
-        let default = default_interface(&routes).filter(|default| default != name && !is_rerouted(default));
+        let default =
+            default_interface(&routes).filter(|default| default != name && !is_rerouted(default));
         if let Some(default) = default.filter(|_| ipv4("rp_filter") == Some(1)) {
             findings.push(Finding::warning(
                 format!("`{name}` drops clients of other networks: replies to them leave by `{default}`, and rp_filter is 1"),
@@ -244,7 +314,10 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
         if has_ipv6 && sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6")) != Some(0) {
             findings.push(Finding::error(
                 format!("IPv6 is off on `{name}`, which has a VIP with an IPv6 address"),
-                format!("`sysctl -w {}=0`", interface_setting("ipv6", name, "disable_ipv6")),
+                format!(
+                    "`sysctl -w {}=0`",
+                    interface_setting("ipv6", name, "disable_ipv6")
+                ),
             ));
         }
     }
@@ -262,7 +335,9 @@ fn default_interface(routes: &str) -> Option<String> {
 
 /// Whether an interface leads to an address without a gateway, in the format of /proc/net/route.
 fn has_subnet_with(routes: &str, interface: &str, address: IpAddr) -> bool {
-    let IpAddr::V4(address) = address else { return false };
+    let IpAddr::V4(address) = address else {
+        return false;
+    };
     routes.lines().any(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok();
@@ -272,7 +347,11 @@ fn has_subnet_with(routes: &str, interface: &str, address: IpAddr) -> bool {
 }
 
 fn sysctl(path: &str) -> Option<i64> {
-    fs::read_to_string(format!("/proc/sys/{path}")).ok()?.trim().parse().ok()
+    fs::read_to_string(format!("/proc/sys/{path}"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -308,7 +387,8 @@ eth0\t00000000\t0102000A\t0003\t0\t0\t0\t00000000\t0\t0\t0
 ";
         assert_eq!(default_interface(routes).as_deref(), Some("eth0"));
         assert_eq!(default_interface(""), None);
-        let has_vip = |interface| has_subnet_with(routes, interface, IpAddr::from([192, 168, 56, 69]));
+        let has_vip =
+            |interface| has_subnet_with(routes, interface, IpAddr::from([192, 168, 56, 69]));
         assert!(has_vip("eth1") && !has_vip("eth0"));
     }
 }

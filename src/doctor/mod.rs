@@ -17,8 +17,8 @@
 //! | `forwarding` | whether the kernel forwards connections |
 //! | `daemon` | what a running daemon reports |
 //!
-//! Each module has a function that takes the [`Case`] and returns its findings. All of them run at the same time, after
-//! `peers`, whose answers show which node holds a VIP.
+//! Each module has a function that takes the [`Case`] and returns its findings. All of them run at
+//! the same time, after `peers`, whose answers show which node holds a VIP.
 
 mod access;
 mod backends;
@@ -76,19 +76,35 @@ pub(crate) struct Finding {
 
 impl Finding {
     fn ok(message: impl Display) -> Self {
-        Self { level: Level::Ok, message: message.to_string(), hint: String::new() }
+        Self {
+            level: Level::Ok,
+            message: message.to_string(),
+            hint: String::new(),
+        }
     }
 
     fn skipped(message: impl Display, hint: impl Display) -> Self {
-        Self { level: Level::Skipped, message: message.to_string(), hint: hint.to_string() }
+        Self {
+            level: Level::Skipped,
+            message: message.to_string(),
+            hint: hint.to_string(),
+        }
     }
 
     fn warning(message: impl Display, hint: impl Display) -> Self {
-        Self { level: Level::Warning, message: message.to_string(), hint: hint.to_string() }
+        Self {
+            level: Level::Warning,
+            message: message.to_string(),
+            hint: hint.to_string(),
+        }
     }
 
     fn error(message: impl Display, hint: impl Display) -> Self {
-        Self { level: Level::Error, message: message.to_string(), hint: hint.to_string() }
+        Self {
+            level: Level::Error,
+            message: message.to_string(),
+            hint: hint.to_string(),
+        }
     }
 }
 
@@ -101,7 +117,11 @@ impl From<Failure> for Finding {
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:8} {}", self.level, self.message)?;
-        if self.hint.is_empty() { Ok(()) } else { write!(f, "\n         hint: {}", self.hint) }
+        if self.hint.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "\n         hint: {}", self.hint)
+        }
     }
 }
 
@@ -124,21 +144,33 @@ struct Case {
 impl Case {
     /// The VIPs that clients find by ARP or neighbour discovery on an interface of this host.
     fn vips_on_networks(&self) -> impl Iterator<Item = &config::Vip> {
-        self.config.vips.iter().filter(|vip| vip.announce == config::Announce::Arp)
+        self.config
+            .vips
+            .iter()
+            .filter(|vip| vip.announce == config::Announce::Arp)
     }
 
     /// The addresses of all VIPs, each with its VIP.
     fn vip_addresses(&self) -> impl Iterator<Item = (&config::Vip, IpAddr)> {
-        self.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |address| (vip, address.ip)))
+        self.config
+            .vips
+            .iter()
+            .flat_map(|vip| vip.addresses.iter().map(move |address| (vip, address.ip)))
     }
 }
 
-/// Runs all checks for the node with this name, or for the one that the host determines. Takes up to 5 s.
-pub(crate) fn examine(file: &Path, mut config: Config, node: Option<&str>) -> Result<Vec<Finding>, Failure> {
+/// Runs all checks for the node with this name, or for the one that the host determines. Takes up
+/// to 5 s.
+pub(crate) fn examine(
+    file: &Path,
+    mut config: Config,
+    node: Option<&str>,
+) -> Result<Vec<Finding>, Failure> {
     let defaults = find_defaults(&config);
     set_defaults(&mut config, &defaults);
     let identity = config::identify(&config, node, &HostWithLimit)?;
-    let unit = Unit::read().filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
+    let unit = Unit::read()
+        .filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
     let secret_file = match &unit {
         Some(unit) => unit
             .variable(config::SECRET_FILE_VARIABLE)
@@ -182,18 +214,36 @@ pub(crate) fn examine(file: &Path, mut config: Config, node: Option<&str>) -> Re
     Ok(in_parallel(checks, |check| check(&case)).concat())
 }
 
-/// Gives each item its own thread, because most checks wait for the network. The results are in the order of the items.
-fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+/// Gives each item its own thread, because most checks wait for the network. The results are in the
+/// order of the items.
+fn in_parallel<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
     thread::scope(|scope| {
-        let running: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        running.into_iter().map(|thread| thread.join().expect("a check doesn't panic")).collect()
+        let running: Vec<_> = items
+            .into_iter()
+            .map(|item| scope.spawn(|| work(item)))
+            .collect();
+        running
+            .into_iter()
+            .map(|thread| thread.join().expect("a check doesn't panic"))
+            .collect()
     })
 }
 
 /// The status of the daemon that runs this node on this host.
 fn running_daemon(config: &Config, identity: &Identity) -> Option<Status> {
     let socket = config.admin.socket.clone().map(Target::Socket);
-    let tcp = config.admin.listen.map(|address| Target::Tcp(address.ip().to_string(), address.port()));
-    let statuses = [socket, tcp].into_iter().flatten().filter_map(|target| fetch_status(&target).ok());
-    statuses.map(|(_, status)| status).find(|status| status.node == identity.name)
+    let tcp = config
+        .admin
+        .listen
+        .map(|address| Target::Tcp(address.ip().to_string(), address.port()));
+    let statuses = [socket, tcp]
+        .into_iter()
+        .flatten()
+        .filter_map(|target| fetch_status(&target).ok());
+    statuses
+        .map(|(_, status)| status)
+        .find(|status| status.node == identity.name)
 }

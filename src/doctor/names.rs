@@ -1,4 +1,5 @@
-//! Host names in the configuration. A lookup can take very long when the name server is down, so each has a time limit.
+//! Host names in the configuration. A lookup can take very long when the name server is down, so
+//! each has a time limit.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::mpsc;
@@ -17,11 +18,15 @@ pub(super) fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> 
     let host = (name.to_owned(), port);
     // A lookup can't be interrupted, so the thread may outlive this function.
     let lookup = move || sender.send(host.to_socket_addrs().map(Iterator::collect));
-    thread::Builder::new().spawn(lookup).map_err(|error| error.to_string())?;
+    thread::Builder::new()
+        .spawn(lookup)
+        .map_err(|error| error.to_string())?;
     match result.recv_timeout(PATIENCE) {
         Ok(Ok(addresses)) => Ok(addresses),
         Ok(Err(error)) => Err(format!("the name `{name}` doesn't resolve: {error}")),
-        Err(_) => Err(format!("the name `{name}` doesn't resolve: the name server doesn't answer")),
+        Err(_) => Err(format!(
+            "the name `{name}` doesn't resolve: the name server doesn't answer"
+        )),
     }
 }
 
@@ -30,23 +35,38 @@ pub(super) struct HostWithLimit;
 
 impl Host for HostWithLimit {
     fn resolve(&self, host: &str) -> Vec<IpAddr> {
-        resolve(host, 0).unwrap_or_default().iter().map(SocketAddr::ip).collect()
+        resolve(host, 0)
+            .unwrap_or_default()
+            .iter()
+            .map(SocketAddr::ip)
+            .collect()
     }
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let names = case.config.cluster.seeds.iter().filter_map(|seed| match seed {
-        Endpoint::Name(name, port) => Some((name, *port)),
-        Endpoint::Address(_) | Endpoint::Service(_) => None,
-    });
+    let names = case
+        .config
+        .cluster
+        .seeds
+        .iter()
+        .filter_map(|seed| match seed {
+            Endpoint::Name(name, port) => Some((name, *port)),
+            Endpoint::Address(_) | Endpoint::Service(_) => None,
+        });
     in_parallel(names, |(name, port)| check_seed(name, port))
 }
 
 fn check_seed(name: &str, port: u16) -> Finding {
     match resolve(name, port) {
         Ok(addresses) => {
-            let addresses: Vec<String> = addresses.iter().map(|address| address.ip().to_string()).collect();
-            Finding::ok(format!("seed `{name}` resolves to {}", addresses.join(", ")))
+            let addresses: Vec<String> = addresses
+                .iter()
+                .map(|address| address.ip().to_string())
+                .collect();
+            Finding::ok(format!(
+                "seed `{name}` resolves to {}",
+                addresses.join(", ")
+            ))
         }
         Err(error) => Finding::warning(
             format!("seed: {error}"),

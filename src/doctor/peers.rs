@@ -1,4 +1,5 @@
-//! The other nodes: whether they run, have the same secret, and exchange datagrams with this host in both directions.
+//! The other nodes: whether they run, have the same secret, and exchange datagrams with this host
+//! in both directions.
 //!
 //! ```text
 //!   doctor, any port ── query ───────> 7780/udp of the node    the node receives datagrams from here
@@ -6,7 +7,8 @@
 //!   doctor, 7780/udp <── advertisement ──                      this host receives datagrams from there
 //! ```
 //!
-//! While the daemon runs, it has 7780/udp of this host. Then its status shows which nodes it receives.
+//! While the daemon runs, it has 7780/udp of this host. Then its status shows which nodes it
+//! receives.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -29,7 +31,10 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_millis(1300);
 const QUERY_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest wait for the next datagram.
-const POLL_TIME: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+const POLL_TIME: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 50_000_000,
+};
 
 /// Another node, and what has arrived from it.
 #[derive(Debug)]
@@ -54,25 +59,40 @@ pub(super) struct Peer {
 /// Sends queries to all other nodes that the configuration names, and collects what arrives.
 pub(super) fn contact(case: &Case, secret: Option<&Secret>) -> Vec<Peer> {
     let mut peers = named_peers(case);
-    let Some(secret) = secret else { return Vec::new() };
+    let Some(secret) = secret else {
+        return Vec::new();
+    };
     let keyring = Keyring::new(secret.as_bytes(), &case.config.cluster.name);
-    // No node can have this name. The same id each time, because the nodes remember a limited number of senders.
+    // No node can have this name. The same id each time, because the nodes remember a limited
+    // number of senders.
     let id = member_id(&format!("{}/doctor", case.identity.name));
     let own = case.identity.address;
-    let mut envelope = Envelope::new(keyring, Channel::Advertisement, id, Incarnation(random()), random());
+    let mut envelope = Envelope::new(
+        keyring,
+        Channel::Advertisement,
+        id,
+        Incarnation(random()),
+        random(),
+    );
     // A connected socket also receives the error if the port is closed.
-    let sockets: Vec<Option<UdpSocket>> =
-        peers.iter().map(|peer| connect(case.identity.address, peer)).collect();
+    let sockets: Vec<Option<UdpSocket>> = peers
+        .iter()
+        .map(|peer| connect(case.identity.address, peer))
+        .collect();
     let inbox = UdpSocket::bind((case.identity.address, PORT)).ok();
     let inbox = inbox.filter(|inbox| inbox.set_nonblocking(true).is_ok());
     let query = message::encode(&Message::Query);
     let mut buffer = vec![0; MAX_DATAGRAM];
     let (started, mut next_query) = (Instant::now(), Instant::now());
-    while started.elapsed() < PATIENCE && !peers.iter().all(|peer| peer.is_settled(inbox.is_some())) {
+    while started.elapsed() < PATIENCE && !peers.iter().all(|peer| peer.is_settled(inbox.is_some()))
+    {
         if Instant::now() >= next_query {
             next_query += QUERY_INTERVAL;
             for (peer, socket) in peers.iter().zip(&sockets) {
-                let route = Route { from: own, to: peer.address.ip() };
+                let route = Route {
+                    from: own,
+                    to: peer.address.ip(),
+                };
                 for datagram in envelope.seal(&query, route) {
                     let _ = socket.as_ref().map(|socket| socket.send(&datagram));
                 }
@@ -90,23 +110,30 @@ pub(super) fn contact(case: &Case, secret: Option<&Secret>) -> Vec<Peer> {
                 Err(error) => peer.is_closed |= error.kind() == ErrorKind::ConnectionRefused,
             }
         }
-        while let Some((length, from)) = inbox.as_ref().and_then(|inbox| inbox.recv_from(&mut buffer).ok()) {
-            let Some(peer) = peers.iter_mut().find(|peer| peer.address.ip() == from.ip()) else { continue };
+        while let Some((length, from)) = inbox
+            .as_ref()
+            .and_then(|inbox| inbox.recv_from(&mut buffer).ok())
+        {
+            let Some(peer) = peers.iter_mut().find(|peer| peer.address.ip() == from.ip()) else {
+                continue;
+            };
             peer.arrives = true;
             if let Some(reply) = peer.receive(&mut envelope, &buffer[..length], own) {
                 let _ = inbox.as_ref().map(|inbox| inbox.send_to(&reply, from));
             }
         }
         let opened = sockets.iter().flatten().chain(&inbox);
-        let mut polled: Vec<PollFd<'_>> = opened.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+        let mut polled: Vec<PollFd<'_>> = opened
+            .map(|socket| PollFd::new(socket, PollFlags::IN))
+            .collect();
         let _ = poll(&mut polled, Some(&POLL_TIME));
     }
     if let Some(status) = &case.status {
         for peer in &mut peers {
             let mut members = status.members.iter();
             let address = peer.address.ip().to_string();
-            peer.arrives |=
-                members.any(|member| member.address == address && member.state == MemberState::Alive);
+            peer.arrives |= members
+                .any(|member| member.address == address && member.state == MemberState::Alive);
         }
     }
     peers
@@ -118,8 +145,20 @@ impl Peer {
     }
 
     /// Handles a datagram. Returns the reply that the handshake needs.
-    fn receive(&mut self, envelope: &mut Envelope, datagram: &[u8], own: IpAddr) -> Option<Vec<u8>> {
-        match envelope.open(datagram, Route { from: self.address.ip(), to: own }, clock::now()) {
+    fn receive(
+        &mut self,
+        envelope: &mut Envelope,
+        datagram: &[u8],
+        own: IpAddr,
+    ) -> Option<Vec<u8>> {
+        match envelope.open(
+            datagram,
+            Route {
+                from: self.address.ip(),
+                to: own,
+            },
+            clock::now(),
+        ) {
             Ok(Opened::Reply(reply)) => return Some(reply),
             Ok(Opened::Data { body, .. }) => {
                 if let Ok(Message::Advertisement(advertisement)) = message::decode(&body) {
@@ -145,7 +184,11 @@ impl Peer {
         let own = case.identity.address;
         let open_firewall =
             "open 7780/udp on both nodes: `sudo chinthe doctor` on each one prints the commands";
-        if let Some(other) = self.advertisement.as_ref().filter(|other| other.name == case.identity.name) {
+        if let Some(other) = self
+            .advertisement
+            .as_ref()
+            .filter(|other| other.name == case.identity.name)
+        {
             return Finding::error(
                 format!("{node} has the same name as this node, `{}`", other.name),
                 "give each node its own name: `--node NAME`, or the host name",
@@ -156,9 +199,10 @@ impl Peer {
                 format!("{node} belongs to another cluster: its `cluster.name` is different"),
                 "use the same configuration file on every node",
             ),
-            (Some(Reject::Version), false, _) => {
-                Finding::error(format!("{node} runs an incompatible version"), "install the same version")
-            }
+            (Some(Reject::Version), false, _) => Finding::error(
+                format!("{node} runs an incompatible version"),
+                "install the same version",
+            ),
             (Some(_), false, _) => Finding::error(
                 format!("{node} has another secret"),
                 "copy the same secret file to every node, and restart chinthe where it was changed",
@@ -184,7 +228,9 @@ impl Peer {
             ),
             (_, false, false) if self.is_switched_on() => Finding::error(
                 format!("{node}: the machine runs, but nothing answers at {address}/udp"),
-                format!("a firewall drops the datagrams, or the node has another secret; {open_firewall}"),
+                format!(
+                    "a firewall drops the datagrams, or the node has another secret; {open_firewall}"
+                ),
             ),
             (_, false, false) => Finding::warning(
                 format!("{node}: no answer from the machine"),
@@ -195,7 +241,11 @@ impl Peer {
 
     fn judge_clock(&self) -> Option<Finding> {
         let seconds = self.clock_difference.as_secs();
-        let difference = Duration::from_secs(if seconds < 120 { seconds } else { (seconds + 30) / 60 * 60 });
+        let difference = Duration::from_secs(if seconds < 120 {
+            seconds
+        } else {
+            (seconds + 30) / 60 * 60
+        });
         (difference >= MAX_CLOCK_DIFFERENCE).then(|| {
             Finding::error(
                 format!("the clocks of node `{}` and this host differ by {}", self.name, duration_text(difference)),
@@ -219,7 +269,10 @@ fn connect(own: IpAddr, peer: &Peer) -> Option<UdpSocket> {
 
 fn named_peers(case: &Case) -> Vec<Peer> {
     let cluster = &case.config.cluster;
-    let nodes = cluster.nodes.iter().map(|(name, ip)| (name.clone(), SocketAddr::new(*ip, PORT)));
+    let nodes = cluster
+        .nodes
+        .iter()
+        .map(|(name, ip)| (name.clone(), SocketAddr::new(*ip, PORT)));
     let seeds = cluster.seeds.iter().flat_map(|seed| match seed {
         Endpoint::Address(address) => vec![(address.ip().to_string(), *address)],
         Endpoint::Name(name, port) => {
@@ -256,6 +309,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 /// The difference between a time in milliseconds since the epoch and now.
 fn difference_to_now(milliseconds: u64) -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     now.abs_diff(Duration::from_millis(milliseconds))
 }

@@ -16,22 +16,42 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         findings.push(judge(case, &format!("{address}{purpose}"), address, bound));
     };
     let own = SocketAddr::new(case.identity.address, peers::PORT);
-    add(own, "/udp, for the other nodes", UdpSocket::bind(own).map(drop));
+    add(
+        own,
+        "/udp, for the other nodes",
+        UdpSocket::bind(own).map(drop),
+    );
     if !case.config.vips.is_empty() {
         let group = SocketAddr::from(SocketAddrV4::new(beacon::GROUP, beacon::PORT));
-        add(group, "/udp, for multicast advertisements", bind_shared(group));
+        add(
+            group,
+            "/udp, for multicast advertisements",
+            bind_shared(group),
+        );
     }
     if let Some(address) = case.config.admin.listen {
-        add(address, ", `admin.listen`", TcpListener::bind(address).map(drop));
+        add(
+            address,
+            ", `admin.listen`",
+            TcpListener::bind(address).map(drop),
+        );
     }
     if let Some(node) = &case.config.admin.node_port {
         let address = SocketAddr::new(case.identity.address, node.port);
-        add(address, ", `admin.node_port`", TcpListener::bind(address).map(drop));
+        add(
+            address,
+            ", `admin.node_port`",
+            TcpListener::bind(address).map(drop),
+        );
     }
     for service in &case.config.services {
         let purpose = format!(", service `{}`", service.name);
         for &address in &service.listeners {
-            add(address, &purpose, proxy::check_port_is_free(service.transport, address));
+            add(
+                address,
+                &purpose,
+                proxy::check_port_is_free(service.transport, address),
+            );
         }
     }
     findings
@@ -45,22 +65,28 @@ fn bind_shared(address: SocketAddr) -> io::Result<()> {
 }
 
 fn judge(case: &Case, what: &str, address: SocketAddr, bound: io::Result<()>) -> Finding {
-    let Err(error) = bound else { return Finding::ok(format!("port {what}: free")) };
+    let Err(error) = bound else {
+        return Finding::ok(format!("port {what}: free"));
+    };
     match error.kind() {
         ErrorKind::AddrInUse if case.status.is_some() => {
             Finding::ok(format!("port {what}: used by the running daemon"))
         }
         ErrorKind::AddrInUse => Finding::error(
             format!("port {what}: in use by another program"),
-            format!("`ss -lntup 'sport = :{}'` shows the program", address.port()),
+            format!(
+                "`ss -lntup 'sport = :{}'` shows the program",
+                address.port()
+            ),
         ),
         ErrorKind::PermissionDenied => Finding::skipped(
             format!("port {what}: only root can find out whether it is free"),
             "run this command as root",
         ),
-        ErrorKind::AddrNotAvailable => {
-            Finding::error(format!("port {what}: this host doesn't have the address"), "see `ip addr`")
-        }
+        ErrorKind::AddrNotAvailable => Finding::error(
+            format!("port {what}: this host doesn't have the address"),
+            "see `ip addr`",
+        ),
         _ => Finding::error(format!("port {what}: {error}"), "see `ip addr`"),
     }
 }

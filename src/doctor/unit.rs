@@ -1,6 +1,8 @@
-//! The installed systemd unit: its user, its limits, and the paths that it hides. See `systemd.exec(5)`.
+//! The installed systemd unit: its user, its limits, and the paths that it hides. See
+//! `systemd.exec(5)`.
 //!
-//! The settings come from the unit's files, because the first check is before systemd has loaded them.
+//! The settings come from the unit's files, because the first check is before systemd has loaded
+//! them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,23 +21,35 @@ const FOLDERS: [&str; 6] = [
 const DEFAULT_CONFIG: &str = "/etc/chinthe/chinthe.toml";
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The settings that hide directories when they are switched on.
-const HIDING: [(&str, &[&str]); 2] =
-    [("ProtectHome", &["/home", "/root", "/run/user"]), ("PrivateTmp", &["/tmp", "/var/tmp"])];
+const HIDING: [(&str, &[&str]); 2] = [
+    ("ProtectHome", &["/home", "/root", "/run/user"]),
+    ("PrivateTmp", &["/tmp", "/var/tmp"]),
+];
 
-/// The section `[Service]` of the unit and its drop-ins: the values of each setting, in their order.
+/// The section `[Service]` of the unit and its drop-ins: the values of each setting, in their
+/// order.
 #[derive(Debug)]
 pub(super) struct Unit(BTreeMap<String, Vec<String>>);
 
 impl Unit {
     /// `None` if no unit is installed, or if it is masked.
     pub(super) fn read() -> Option<Self> {
-        let mut text =
-            FOLDERS.iter().find_map(|folder| fs::read_to_string(Path::new(folder).join(NAME)).ok())?;
-        let entries =
-            FOLDERS.iter().rev().filter_map(|folder| fs::read_dir(format!("{folder}/{NAME}.d")).ok());
-        let drop_ins: BTreeMap<_, _> =
-            entries.flatten().flatten().map(|entry| (entry.file_name(), entry.path())).collect();
-        for file in drop_ins.values().filter(|file| file.extension().is_some_and(|ending| ending == "conf")) {
+        let mut text = FOLDERS
+            .iter()
+            .find_map(|folder| fs::read_to_string(Path::new(folder).join(NAME)).ok())?;
+        let entries = FOLDERS
+            .iter()
+            .rev()
+            .filter_map(|folder| fs::read_dir(format!("{folder}/{NAME}.d")).ok());
+        let drop_ins: BTreeMap<_, _> = entries
+            .flatten()
+            .flatten()
+            .map(|entry| (entry.file_name(), entry.path()))
+            .collect();
+        for file in drop_ins
+            .values()
+            .filter(|file| file.extension().is_some_and(|ending| ending == "conf"))
+        {
             text.push('\n');
             text += &fs::read_to_string(file).unwrap_or_default();
         }
@@ -43,8 +57,11 @@ impl Unit {
     }
 
     fn parse(text: &str) -> Self {
-        let lines: Vec<&str> =
-            text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])).collect();
+        let lines: Vec<&str> = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.starts_with(['#', ';']))
+            .collect();
         let (mut settings, mut is_service) = (BTreeMap::<String, Vec<String>>::new(), false);
         for line in lines.join("\n").replace("\\\n", " ").lines() {
             if line.starts_with('[') {
@@ -67,17 +84,24 @@ impl Unit {
 
     /// A setting that is a list.
     pub(super) fn words(&self, name: &str) -> impl Iterator<Item = &str> + use<'_> {
-        let words = self.0.get(name).into_iter().flatten().flat_map(|value| value.split_whitespace());
+        let words = self
+            .0
+            .get(name)
+            .into_iter()
+            .flatten()
+            .flat_map(|value| value.split_whitespace());
         words.map(|word| word.trim_matches(['"', '\'']))
     }
 
     fn paths(&self, name: &str) -> impl Iterator<Item = &Path> + use<'_> {
-        self.words(name).map(|word| Path::new(word.trim_start_matches(['-', '+', '@', '!', ':'])))
+        self.words(name)
+            .map(|word| Path::new(word.trim_start_matches(['-', '+', '@', '!', ':'])))
     }
 
     /// The user of the unit's processes; `None` for root.
     pub(super) fn user(&self) -> Option<&str> {
-        self.value("User").filter(|user| !["root", "0"].contains(user))
+        self.value("User")
+            .filter(|user| !["root", "0"].contains(user))
     }
 
     pub(super) fn program(&self) -> Option<&Path> {
@@ -87,27 +111,41 @@ impl Unit {
     /// The configuration file with which the unit starts the node.
     pub(super) fn config_file(&self) -> &Path {
         let mut words = self.words("ExecStart").flat_map(|word| word.splitn(2, '='));
-        Path::new(words.find(|word| *word == "--config").and_then(|_| words.next()).unwrap_or(DEFAULT_CONFIG))
+        Path::new(
+            words
+                .find(|word| *word == "--config")
+                .and_then(|_| words.next())
+                .unwrap_or(DEFAULT_CONFIG),
+        )
     }
 
     /// The value of an environment variable in the unit's processes.
     pub(super) fn variable(&self, name: &str) -> Option<String> {
-        let files: Vec<String> =
-            self.paths("EnvironmentFile").filter_map(|file| fs::read_to_string(file).ok()).collect();
-        let settings = self.words("Environment").chain(files.iter().flat_map(|text| text.lines()));
-        let value =
-            settings.filter_map(|setting| setting.trim().strip_prefix(name)?.strip_prefix('=')).last();
+        let files: Vec<String> = self
+            .paths("EnvironmentFile")
+            .filter_map(|file| fs::read_to_string(file).ok())
+            .collect();
+        let settings = self
+            .words("Environment")
+            .chain(files.iter().flat_map(|text| text.lines()));
+        let value = settings
+            .filter_map(|setting| setting.trim().strip_prefix(name)?.strip_prefix('='))
+            .last();
         Some(value?.trim_matches(['"', '\'']).to_owned()).filter(|value| !value.is_empty())
     }
 
     /// The directories in which the unit's processes find programs.
     pub(super) fn search_path(&self) -> String {
-        self.variable("PATH").unwrap_or_else(|| DEFAULT_PATH.to_owned())
+        self.variable("PATH")
+            .unwrap_or_else(|| DEFAULT_PATH.to_owned())
     }
 
     /// The file that the unit's processes mean by `path`.
     pub(super) fn absolute(&self, path: &Path) -> PathBuf {
-        self.paths("WorkingDirectory").last().unwrap_or(Path::new("/")).join(path)
+        self.paths("WorkingDirectory")
+            .last()
+            .unwrap_or(Path::new("/"))
+            .join(path)
     }
 
     /// The hard limit of a setting such as `LimitNOFILE=1024:4096`.
@@ -119,38 +157,48 @@ impl Unit {
     }
 
     pub(super) fn is_on(&self, name: &str) -> bool {
-        self.value(name).is_some_and(|value| !["no", "false", "off", "0", "read-only"].contains(&value))
+        self.value(name)
+            .is_some_and(|value| !["no", "false", "off", "0", "read-only"].contains(&value))
     }
 
     /// The setting that hides `path`, or the target of its links, from the unit's processes.
     pub(super) fn setting_that_hides(&self, path: &Path) -> Option<&'static str> {
-        [path.to_owned(), path.canonicalize().unwrap_or_default()].iter().find_map(|path| {
-            let is_inside = |setting| self.paths(setting).any(|folder| path.starts_with(folder));
-            if is_inside("BindPaths") || is_inside("BindReadOnlyPaths") {
-                return None;
-            }
-            let hiding = HIDING.iter().find(|(setting, folders)| {
-                self.is_on(setting) && folders.iter().any(|folder| path.starts_with(folder))
-            });
-            hiding
-                .map(|(setting, _)| *setting)
-                .or(is_inside("InaccessiblePaths").then_some("InaccessiblePaths"))
-        })
+        [path.to_owned(), path.canonicalize().unwrap_or_default()]
+            .iter()
+            .find_map(|path| {
+                let is_inside =
+                    |setting| self.paths(setting).any(|folder| path.starts_with(folder));
+                if is_inside("BindPaths") || is_inside("BindReadOnlyPaths") {
+                    return None;
+                }
+                let hiding = HIDING.iter().find(|(setting, folders)| {
+                    self.is_on(setting) && folders.iter().any(|folder| path.starts_with(folder))
+                });
+                hiding
+                    .map(|(setting, _)| *setting)
+                    .or(is_inside("InaccessiblePaths").then_some("InaccessiblePaths"))
+            })
     }
 
     /// Whether systemd creates `path`, or a directory above it, for the unit's user.
     pub(super) fn provides(&self, path: &Path) -> bool {
-        [("RuntimeDirectory", "/run"), ("RuntimeDirectory", "/var/run"), ("StateDirectory", "/var/lib")]
-            .iter()
-            .any(|(setting, parent)| {
-                self.paths(setting).any(|name| path.starts_with(Path::new(parent).join(name)))
-            })
+        [
+            ("RuntimeDirectory", "/run"),
+            ("RuntimeDirectory", "/var/run"),
+            ("StateDirectory", "/var/lib"),
+        ]
+        .iter()
+        .any(|(setting, parent)| {
+            self.paths(setting)
+                .any(|name| path.starts_with(Path::new(parent).join(name)))
+        })
     }
 
     /// Whether `ProtectSystem=strict` makes `path` read-only.
     pub(super) fn protects(&self, path: &Path) -> bool {
         let mut writable = self.paths("ReadWritePaths").chain(self.paths("BindPaths"));
-        self.value("ProtectSystem") == Some("strict") && !writable.any(|folder| path.starts_with(folder))
+        self.value("ProtectSystem") == Some("strict")
+            && !writable.any(|folder| path.starts_with(folder))
     }
 }
 
@@ -159,13 +207,19 @@ mod tests {
     use super::*;
 
     fn shipped_with(drop_in: &str) -> Unit {
-        Unit::parse(&format!("{}\n[Service]\n{drop_in}", include_str!("../../config/chinthe.service")))
+        Unit::parse(&format!(
+            "{}\n[Service]\n{drop_in}",
+            include_str!("../../config/chinthe.service")
+        ))
     }
 
     #[test]
     fn a_drop_in_replaces_values_and_extends_or_empties_lists() {
         let unit = shipped_with("");
-        assert_eq!((unit.user(), unit.limit("LimitNOFILE")), (Some("chinthe"), Some(1_048_576)));
+        assert_eq!(
+            (unit.user(), unit.limit("LimitNOFILE")),
+            (Some("chinthe"), Some(1_048_576))
+        );
         assert_eq!(unit.config_file(), Path::new(DEFAULT_CONFIG));
         let unit = shipped_with(
             "User = root\nLimitNOFILE=100:200\nExecStart=\nExecStart=/opt/c run \\\n# old\n --config=/opt/c.toml\n\
@@ -176,8 +230,17 @@ mod tests {
             (unit.program(), unit.config_file()),
             (Some(Path::new("/opt/c")), Path::new("/opt/c.toml"))
         );
-        let variables = ["A", "B", "CHINTHE_LOG_FORMAT", "CHINTHE_LOG"].map(|name| unit.variable(name));
-        assert_eq!(variables, [Some("1".into()), Some("2".into()), Some("journald".into()), None]);
+        let variables =
+            ["A", "B", "CHINTHE_LOG_FORMAT", "CHINTHE_LOG"].map(|name| unit.variable(name));
+        assert_eq!(
+            variables,
+            [
+                Some("1".into()),
+                Some("2".into()),
+                Some("journald".into()),
+                None
+            ]
+        );
     }
 
     #[test]
@@ -189,7 +252,11 @@ mod tests {
             ("", "/var/tmp/priority", Some("PrivateTmp")),
             ("ProtectHome=read-only", "/root/check", None),
             ("BindReadOnlyPaths=/tmp/a", "/tmp/a/b", None),
-            ("InaccessiblePaths=-/srv", "/srv/check", Some("InaccessiblePaths")),
+            (
+                "InaccessiblePaths=-/srv",
+                "/srv/check",
+                Some("InaccessiblePaths"),
+            ),
         ] {
             assert_eq!(
                 shipped_with(drop_in).setting_that_hides(Path::new(path)),

@@ -1,4 +1,5 @@
-//! Other VRRP routers, such as keepalived, that use the same addresses. They and chinthe would both hold a VIP.
+//! Other VRRP routers, such as keepalived, that use the same addresses. They and chinthe would both
+//! hold a VIP.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
@@ -27,10 +28,12 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     }
     match listen(case) {
         Ok(routers) => findings.extend(judge(case, &routers)),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => findings.push(Finding::skipped(
-            "only root can see the advertisements of other VRRP routers",
-            "run this command as root",
-        )),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            findings.push(Finding::skipped(
+                "only root can see the advertisements of other VRRP routers",
+                "run this command as root",
+            ))
+        }
         Err(error) => findings.push(Finding::warning(
             format!("can't receive the advertisements of other VRRP routers: {error}"),
             "`tcpdump -n proto 112` may show them",
@@ -41,16 +44,30 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (from, Advertisement { vrid: router, addresses, .. }) in routers {
-        for (vip, ip) in case.vip_addresses().filter(|(_, ip)| addresses.contains(ip)) {
+    for (
+        from,
+        Advertisement {
+            vrid: router,
+            addresses,
+            ..
+        },
+    ) in routers
+    {
+        for (vip, ip) in case
+            .vip_addresses()
+            .filter(|(_, ip)| addresses.contains(ip))
+        {
             let name = &vip.name;
             if vip.vrrp.as_ref().is_some_and(|vrrp| vrrp.vrid == *router) {
-                findings
-                    .push(Finding::ok(format!("`{name}`: the virtual router of `vrrp` has {ip} at {from}")));
+                findings.push(Finding::ok(format!(
+                    "`{name}`: the virtual router of `vrrp` has {ip} at {from}"
+                )));
                 continue;
             }
             findings.push(Finding::error(
-                format!("`{name}`: a VRRP router at {from} also has {ip} (virtual router id {router})"),
+                format!(
+                    "`{name}`: a VRRP router at {from} also has {ip} (virtual router id {router})"
+                ),
                 "two programs would hold the address: stop keepalived there before chinthe starts",
             ));
         }
@@ -58,7 +75,9 @@ fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding>
     if findings.is_empty() {
         findings.push(Finding::ok(match routers.len() {
             0 => "no other VRRP router on the VIPs' networks".to_owned(),
-            count => format!("{count} VRRP routers on the VIPs' networks, none with the same addresses"),
+            count => {
+                format!("{count} VRRP routers on the VIPs' networks, none with the same addresses")
+            }
         }));
     }
     findings
@@ -66,7 +85,11 @@ fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding>
 
 /// Collects the advertisements on the interfaces of the VIPs, by sender.
 fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
-    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(i32::from(PROTOCOL))))?;
+    let mut socket = Socket::new(
+        Domain::IPV4,
+        Type::RAW,
+        Some(Protocol::from(i32::from(PROTOCOL))),
+    )?;
     for vip in &case.config.vips {
         // An interface that is missing or has joined already is no error here.
         let interface = vip.interface.on(&case.identity.name);
@@ -83,7 +106,8 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
         // A timeout of zero would be none.
         socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         if let Ok(length) = socket.read(&mut buffer)
-            && let Some((from, advertisement)) = Advertisement::decode_ipv4_packet(&buffer[..length])
+            && let Some((from, advertisement)) =
+                Advertisement::decode_ipv4_packet(&buffer[..length])
         {
             routers.insert(from, advertisement);
         }
@@ -93,6 +117,7 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
 /// Whether a process with this name runs on this host.
 pub(super) fn is_running(name: &str) -> bool {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let names = processes.filter_map(|process| std::fs::read_to_string(process.path().join("comm")).ok());
+    let names =
+        processes.filter_map(|process| std::fs::read_to_string(process.path().join("comm")).ok());
     names.into_iter().any(|running| running.trim_end() == name)
 }

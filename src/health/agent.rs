@@ -1,4 +1,5 @@
-//! Agents: a program beside each backend that reports the backend's state on a port of its own, as for `agent-check` of `HAProxy`.
+//! Agents: a program beside each backend that reports the backend's state on a port of its own, as
+//! for `agent-check` of `HAProxy`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,14 +19,19 @@ pub struct AgentReport {
     pub address: SocketAddr,
     /// The state and weight that the agent asks for.
     pub advice: Advice,
-    /// The limit of connections that replaces the backend's own, if the agent has named one. 0 for no limit.
+    /// The limit of connections that replaces the backend's own, if the agent has named one. 0 for
+    /// no limit.
     pub max_connections: Option<usize>,
     /// Why the backend is down, if the agent reports that.
     pub reason: Option<String>,
 }
 
-/// The first line that the agent of the server at `address` sends. As in haproxy, a line without its end doesn't count.
-pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<String, HealthCheckFailure> {
+/// The first line that the agent of the server at `address` sends. As in haproxy, a line without
+/// its end doesn't count.
+pub(super) async fn read_line(
+    agent: &AgentCheck,
+    address: IpAddr,
+) -> Result<String, HealthCheckFailure> {
     let deadline = Instant::now() + agent.interval;
     let address = SocketAddr::new(agent.address.unwrap_or(address), agent.port);
     let stream = connection::until(deadline, connection::open(address)).await?;
@@ -33,9 +39,12 @@ pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<Str
     // An agent that doesn't read may have answered and closed the connection.
     let _ = conversation.send(agent.send.as_bytes()).await;
     let is_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
-    let answer = conversation.receive(|answer| answer.iter().any(is_end)).await;
-    let line = answer
-        .map(|answer| String::from_utf8_lossy(answer.split(is_end).next().unwrap_or_default()).into_owned());
+    let answer = conversation
+        .receive(|answer| answer.iter().any(is_end))
+        .await;
+    let line = answer.map(|answer| {
+        String::from_utf8_lossy(answer.split(is_end).next().unwrap_or_default()).into_owned()
+    });
     conversation.close();
     line
 }
@@ -53,7 +62,12 @@ pub(super) struct Agent {
 
 impl Default for Agent {
     fn default() -> Self {
-        Self { percent: 100, is_drained: false, max_connections: None, down: None }
+        Self {
+            percent: 100,
+            is_drained: false,
+            max_connections: None,
+            down: None,
+        }
     }
 }
 
@@ -63,8 +77,12 @@ impl Agent {
         /// Characters of the description that are shown.
         const LENGTH: usize = 100;
         let (words, description) = line.split_once('#').unwrap_or((line, ""));
-        let description: String =
-            description.trim().chars().filter(|c| !c.is_control()).take(LENGTH).collect();
+        let description: String = description
+            .trim()
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(LENGTH)
+            .collect();
         for word in words.split([' ', '\t', ',']).map(str::to_ascii_lowercase) {
             match word.as_str() {
                 "up" => self.down = None,
@@ -75,9 +93,13 @@ impl Agent {
                 "ready" => self.is_drained = false,
                 "drain" | "maint" => self.is_drained = true,
                 _ => {
-                    let percent = word.strip_suffix('%').and_then(|number| number.parse().ok());
+                    let percent = word
+                        .strip_suffix('%')
+                        .and_then(|number| number.parse().ok());
                     self.percent = percent.unwrap_or(self.percent);
-                    let limit = word.strip_prefix("maxconn:").and_then(|number| number.parse().ok());
+                    let limit = word
+                        .strip_prefix("maxconn:")
+                        .and_then(|number| number.parse().ok());
                     self.max_connections = limit.or(self.max_connections);
                 }
             }
@@ -86,16 +108,24 @@ impl Agent {
 
     pub(super) fn advice(&self) -> Advice {
         let percent = if self.is_drained { 0 } else { self.percent };
-        Advice { is_down: self.down.is_some(), percent }
+        Advice {
+            is_down: self.down.is_some(),
+            percent,
+        }
     }
 }
 
-/// The share of `weight` that is left when haproxy has rounded `percent` of it down to a whole weight.
+/// The share of `weight` that is left when haproxy has rounded `percent` of it down to a whole
+/// weight.
 pub(super) fn whole_percent(percent: u16, weight: u16) -> u16 {
     const LARGEST_WEIGHT: u32 = 256;
     let whole = (u32::from(weight) * u32::from(percent) / 100).min(LARGEST_WEIGHT);
     // An operator can give a backend without weight another one.
-    if weight == 0 { percent } else { (whole * 100).div_ceil(weight.into()) as u16 }
+    if weight == 0 {
+        percent
+    } else {
+        (whole * 100).div_ceil(weight.into()) as u16
+    }
 }
 
 #[cfg(test)]
@@ -126,10 +156,19 @@ mod tests {
 
     #[test]
     fn a_strict_share_is_that_of_a_whole_weight() {
-        for (percent, weight, expected) in
-            [(99, 1, 0), (150, 1, 100), (75, 2, 50), (75, 100, 75), (1, 256, 1), (400, 128, 200)]
-        {
-            assert_eq!(whole_percent(percent, weight), expected, "{percent}% of {weight}");
+        for (percent, weight, expected) in [
+            (99, 1, 0),
+            (150, 1, 100),
+            (75, 2, 50),
+            (75, 100, 75),
+            (1, 256, 1),
+            (400, 128, 200),
+        ] {
+            assert_eq!(
+                whole_percent(percent, weight),
+                expected,
+                "{percent}% of {weight}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Health checks of the backends: a task for each address of a backend connects to it again and again.
+//! Health checks of the backends: a task for each address of a backend connects to it again and
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,11 +19,13 @@ use super::{CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, co
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{Advice, BackendId, Health, Verdict};
 
-/// The shortest time between two requested checks of an address, however often the driver requests one.
+/// The shortest time between two requested checks of an address, however often the driver requests
+/// one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
 const GROUP_SIZE: usize = 100;
-/// The time between the first checks of two groups: 5,000 backends take a second. Later checks keep the distance.
+/// The time between the first checks of two groups: 5,000 backends take a second. Later checks keep
+/// the distance.
 const GROUP_DISTANCE: Duration = Duration::from_millis(20);
 /// Checks begin at multiples of this part of their interval, so that a group stays together.
 const STEPS_PER_INTERVAL: u32 = 100;
@@ -35,7 +38,8 @@ pub(super) struct Target {
     pub(super) name: [String; 2],
     pub(super) endpoint: Endpoint,
     pub(super) check: HealthCheck,
-    /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't restart the checks.
+    /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't
+    /// restart the checks.
     pub(super) strict_weight: Option<u16>,
 }
 
@@ -65,8 +69,8 @@ pub struct HealthCheckResult {
     pub address: Option<SocketAddr>,
     /// How long the check took.
     pub outcome: Result<Duration, HealthCheckFailure>,
-    /// When the check has ended, if its result is not urgent: the check was not requested, and has only repeated `rise` or `fall`
-    /// equal results.
+    /// When the check has ended, if its result is not urgent: the check was not requested, and has
+    /// only repeated `rise` or `fall` equal results.
     pub repeated_at: Option<std::time::Instant>,
 }
 
@@ -81,9 +85,14 @@ pub(super) struct BackendCheck {
 }
 
 impl BackendCheck {
-    /// `before` are the checks of the same backend with other settings. The addresses of its name stay known.
-    /// `number` counts the checks that start together.
-    pub(super) fn start(target: Target, number: usize, before: Option<Self>, report: &Reporter) -> Self {
+    /// `before` are the checks of the same backend with other settings. The addresses of its name
+    /// stay known. `number` counts the checks that start together.
+    pub(super) fn start(
+        target: Target,
+        number: usize,
+        before: Option<Self>,
+        report: &Reporter,
+    ) -> Self {
         let before = before.filter(|before| before.target.endpoint == target.endpoint);
         let addresses = match before {
             Some(before) => before.addresses,
@@ -132,7 +141,10 @@ impl BackendCheck {
 /// The step of the common schedule that is nearest to the end of a pause that begins now.
 fn end_of_pause(pause: Duration) -> Instant {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (start, step) = (*START, (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1)));
+    let (start, step) = (
+        *START,
+        (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1)),
+    );
     let latest = Instant::now() + pause + step / 2;
     latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
 }
@@ -150,9 +162,15 @@ async fn check_all_addresses(mut check: AddressCheck) {
         // An earlier request does not concern a new address, whose first check begins now.
         check.requested.mark_unchanged();
         for address in addresses {
-            tasks
-                .entry(address)
-                .or_insert_with(|| Task::spawn(AddressCheck { address, ..check.clone() }.run_repeatedly()));
+            tasks.entry(address).or_insert_with(|| {
+                Task::spawn(
+                    AddressCheck {
+                        address,
+                        ..check.clone()
+                    }
+                    .run_repeatedly(),
+                )
+            });
         }
         if check.known.changed().await.is_err() {
             return;
@@ -186,25 +204,40 @@ impl AddressCheck {
         let (mut last, mut equal_results) = (None, 0_u32);
         loop {
             let started_at = Instant::now();
-            let drain_status = self.target.check.drain_status.filter(|_| health.verdict() != Verdict::Down);
+            let drain_status = self
+                .target
+                .check
+                .drain_status
+                .filter(|_| health.verdict() != Verdict::Down);
             // In a box, so that a task that waits for its interval is small.
             let outcome = Box::pin(self.run(drain_status)).await;
             if let Ok(passed) = outcome
                 && self.target.check.drain_status.is_some()
             {
-                self.advise(&advisers, |advisers| advisers.is_drained = passed == Passed::Drained);
+                self.advise(&advisers, |advisers| {
+                    advisers.is_drained = passed == Passed::Drained
+                });
             }
             let outcome = outcome.map(|_| started_at.elapsed());
             health.record(outcome.is_ok());
-            // A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take little time.
+            // A result that contradicts the verdict is confirmed soon, so that `rise` and `fall`
+            // take little time.
             let pause = match (health.verdict() == Verdict::Down, outcome.is_err()) {
                 (false, false) => self.target.check.interval,
                 (true, true) => self.target.check.interval_down,
                 (false, true) | (true, false) => self.target.check.interval_fast,
             };
             let is_equal = last.replace(outcome.is_ok()) == Some(outcome.is_ok());
-            equal_results = if is_equal { equal_results.saturating_add(1) } else { 1 };
-            let needed = if outcome.is_ok() { self.target.check.rise } else { self.target.check.fall };
+            equal_results = if is_equal {
+                equal_results.saturating_add(1)
+            } else {
+                1
+            };
+            let needed = if outcome.is_ok() {
+                self.target.check.rise
+            } else {
+                self.target.check.fall
+            };
             let repeated_at = (equal_results > needed).then(std::time::Instant::now);
             (self.report)(HealthReport::Backend(HealthCheckResult {
                 backend,
@@ -225,7 +258,8 @@ impl AddressCheck {
         }
     }
 
-    /// Starts the task that asks the agent, if there is one. While the agent can't be reached, nothing changes.
+    /// Starts the task that asks the agent, if there is one. While the agent can't be reached,
+    /// nothing changes.
     fn start_agent(&self, advisers: &Arc<Mutex<Advisers>>) -> Option<Task> {
         let (agent, address) = (self.target.check.agent.clone()?, self.address?);
         let (check, advisers) = (self.clone(), Arc::clone(advisers));
@@ -245,13 +279,22 @@ impl AddressCheck {
         let mut advisers = advisers.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut advisers);
         let Advisers { agent, is_drained } = &*advisers;
-        let percent = if *is_drained { 0 } else { agent.advice().percent };
-        let percent =
-            self.target.strict_weight.map_or(percent, |weight| agent::whole_percent(percent, weight));
+        let percent = if *is_drained {
+            0
+        } else {
+            agent.advice().percent
+        };
+        let percent = self
+            .target
+            .strict_weight
+            .map_or(percent, |weight| agent::whole_percent(percent, weight));
         (self.report)(HealthReport::Agent(AgentReport {
             backend: self.target.id,
             address,
-            advice: Advice { percent, ..agent.advice() },
+            advice: Advice {
+                percent,
+                ..agent.advice()
+            },
             max_connections: agent.max_connections,
             reason: agent.down.clone(),
         }));
@@ -275,10 +318,20 @@ impl AddressCheck {
         };
         match &check.kind {
             // It has a time limit of its own, and some time to end afterwards.
-            HealthCheckKind::Exec(command) => {
-                Box::pin(run_command(target, command, address)).await.map(|()| Passed::Up)
+            HealthCheckKind::Exec(command) => Box::pin(run_command(target, command, address))
+                .await
+                .map(|()| Passed::Up),
+            _ => {
+                Probe {
+                    check,
+                    address,
+                    host: &target.endpoint.host(),
+                    timeout,
+                    drain_status,
+                }
+                .run()
+                .await
             }
-            _ => Probe { check, address, host: &target.endpoint.host(), timeout, drain_status }.run().await,
         }
     }
 }

@@ -1,8 +1,10 @@
 //! UDP ports that clients have found closed.
 //!
-//! Linux reports a closed port to another host once per second (`net.ipv4.icmp_ratelimit`), and the clients' datagrams use these reports
-//! up. A short silence then doesn't show that the port is open, and other types of checks don't try the port at all. So after a client
-//! was refused, each check of the address fails until the port has answered, or has stayed silent for several such reports.
+//! Linux reports a closed port to another host once per second (`net.ipv4.icmp_ratelimit`), and the
+//! clients' datagrams use these reports up. A short silence then doesn't show that the port is
+//! open, and other types of checks don't try the port at all. So after a client was refused, each
+//! check of the address fails until the port has answered, or has stayed silent for several such
+//! reports.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,7 +34,9 @@ impl ClosedPorts {
         for _ in 0..PROBES {
             let outcome = match datagrams::probe(address, PROBE_TIME).await {
                 // A client has got the host's report.
-                Ok(false) if self.addresses().contains(&address) => Err(HealthCheckFailure::Refused),
+                Ok(false) if self.addresses().contains(&address) => {
+                    Err(HealthCheckFailure::Refused)
+                }
                 outcome => outcome,
             };
             if outcome.inspect_err(|_| self.add(address))? {

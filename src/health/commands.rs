@@ -41,7 +41,8 @@ pub enum CommandFailure {
     /// The command did not start.
     #[error("the command can't be started: {}", start_error(*.0))]
     Start(io::ErrorKind),
-    /// This node has no file descriptor, process or memory left. The checked service may be healthy.
+    /// This node has no file descriptor, process or memory left. The checked service may be
+    /// healthy.
     #[error("resources")]
     Resources,
     /// Other users can change this part of the command's path, so the daemon does not run it.
@@ -86,21 +87,30 @@ pub(super) async fn run(
         // The file system is a network mount that doesn't answer.
         Err(_elapsed) => return Err(CommandFailure::Timeout(LastLines::default())),
     }
-    let started = Output::open()
-        .and_then(|(output, pipe)| Ok((RunningCommand::start(command, environment, pipe)?, output)));
-    let (mut running, mut output) = started.map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => CommandFailure::Resources,
-        _ => CommandFailure::Start(error.kind()),
-    })?;
-    match output.read_during(timeout(limit, running.child.wait())).await {
+    let started = Output::open().and_then(|(output, pipe)| {
+        Ok((RunningCommand::start(command, environment, pipe)?, output))
+    });
+    let (mut running, mut output) =
+        started.map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => {
+                CommandFailure::Resources
+            }
+            _ => CommandFailure::Start(error.kind()),
+        })?;
+    match output
+        .read_during(timeout(limit, running.child.wait()))
+        .await
+    {
         Ok(Ok(status)) => result_of(status, output.finish()),
         Ok(Err(error)) => Err(CommandFailure::Start(error.kind())),
         Err(_elapsed) => {
             let group = running.group();
             kill(group, Signal::TERM);
-            let _ = output.read_during(timeout(GRACE, running.child.wait())).await;
-            // The command may have ended before its children. The kernel does not reuse the id of a group that has
-            // members.
+            let _ = output
+                .read_during(timeout(GRACE, running.child.wait()))
+                .await;
+            // The command may have ended before its children. The kernel does not reuse the id of a
+            // group that has members.
             kill(group, Signal::KILL);
             Err(CommandFailure::Timeout(output.finish()))
         }
@@ -110,8 +120,8 @@ pub(super) async fn run(
 /// How many threads may look at the files of one command at the same time.
 const SEARCHES_PER_COMMAND: usize = 4;
 
-/// [`writable_file`] on a thread of its own: the file system may not answer, and the other health checks must go on. Then a few
-/// threads wait for it, and no further ones start.
+/// [`writable_file`] on a thread of its own: the file system may not answer, and the other health
+/// checks must go on. Then a few threads wait for it, and no further ones start.
 async fn find_writable_file(command: &[String]) -> io::Result<Option<PathBuf>> {
     static SEARCHES: Mutex<BTreeMap<Vec<String>, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
     let command = command.to_vec();
@@ -131,27 +141,40 @@ async fn find_writable_file(command: &[String]) -> io::Result<Option<PathBuf>> {
     found.await.map_err(io::Error::other)
 }
 
-/// A program or script of the command that others than its owner can replace. Its commands would run with the rights of the
-/// daemon's user.
+/// A program or script of the command that others than its owner can replace. Its commands would
+/// run with the rights of the daemon's user.
 pub fn writable_file(command: &[String]) -> Option<PathBuf> {
     let (program, arguments) = command.split_first()?;
     let program = if program.contains('/') {
         PathBuf::from(program)
     } else {
         let path = env::var_os("PATH")?;
-        env::split_paths(&path).map(|folder| folder.join(program)).find(|file| file.is_file())?
+        env::split_paths(&path)
+            .map(|folder| folder.join(program))
+            .find(|file| file.is_file())?
     };
-    let scripts = arguments.iter().map(PathBuf::from).filter(|file| file.is_absolute() && is_script(file));
+    let scripts = arguments
+        .iter()
+        .map(PathBuf::from)
+        .filter(|file| file.is_absolute() && is_script(file));
     iter::once(program).chain(scripts).find_map(|file| {
         // The target of a link counts, and the folders above it.
         let file = file.canonicalize().ok()?;
         let is_writable = is_writable_by(&file, 0o022);
-        let folder = file.ancestors().skip(1).find(|folder| is_writable_by(folder, 0o002));
-        if is_writable { Some(file.clone()) } else { folder.map(Path::to_owned) }
+        let folder = file
+            .ancestors()
+            .skip(1)
+            .find(|folder| is_writable_by(folder, 0o002));
+        if is_writable {
+            Some(file.clone())
+        } else {
+            folder.map(Path::to_owned)
+        }
     })
 }
 
-/// Whether a file, or a folder in which users can replace each other's files, has one of these permissions.
+/// Whether a file, or a folder in which users can replace each other's files, has one of these
+/// permissions.
 fn is_writable_by(path: &Path, permissions: u32) -> bool {
     const STICKY: u32 = 0o1000;
     path.metadata().is_ok_and(|file| {
@@ -163,7 +186,10 @@ fn is_writable_by(path: &Path, permissions: u32) -> bool {
 /// Whether the file begins with `#!`.
 pub fn is_script(file: &Path) -> bool {
     let mut start = [0; 2];
-    File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
+    File::open(file)
+        .and_then(|mut file| file.read_exact(&mut start))
+        .is_ok()
+        && start == *b"#!"
 }
 
 fn result_of(status: ExitStatus, output: LastLines) -> Result<(), CommandFailure> {
@@ -187,7 +213,11 @@ struct RunningCommand {
 }
 
 impl RunningCommand {
-    fn start(command: &[String], environment: &[(&str, String)], output: PipeWriter) -> io::Result<Self> {
+    fn start(
+        command: &[String],
+        environment: &[(&str, String)],
+        output: PipeWriter,
+    ) -> io::Result<Self> {
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         for name in SYSTEMD_VARIABLES {
@@ -206,7 +236,8 @@ impl RunningCommand {
         Ok(Self { child })
     }
 
-    /// The process group; `None` once the command has been reaped, because its id can then belong to another process.
+    /// The process group; `None` once the command has been reaped, because its id can then belong
+    /// to another process.
     fn group(&self) -> Option<Pid> {
         Pid::from_raw(self.child.id()?.cast_signed())
     }
@@ -253,12 +284,23 @@ mod tests {
         );
         let missing = run(&command(&["/nonexistent/program"]), &[], LONG).await;
         assert_eq!(missing, Err(CommandFailure::Start(io::ErrorKind::NotFound)));
-        assert_eq!(run(&[], &[], LONG).await, Err(CommandFailure::Start(io::ErrorKind::InvalidInput)));
+        assert_eq!(
+            run(&[], &[], LONG).await,
+            Err(CommandFailure::Start(io::ErrorKind::InvalidInput))
+        );
     }
 
     #[tokio::test]
     async fn arguments_reach_the_program_unchanged() {
-        assert_eq!(run(&command(&["test", "$HOME; exit 1", "=", "$HOME; exit 1"]), &[], LONG).await, Ok(()));
+        assert_eq!(
+            run(
+                &command(&["test", "$HOME; exit 1", "=", "$HOME; exit 1"]),
+                &[],
+                LONG
+            )
+            .await,
+            Ok(())
+        );
     }
 
     #[tokio::test]
@@ -272,8 +314,16 @@ mod tests {
             (0o757, Err(CommandFailure::Writable(script.clone()))),
         ] {
             std::fs::set_permissions(&script, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(run(&command(&[path]), &[], LONG).await, expected, "{mode:o}");
-            assert_eq!(run(&command(&["/bin/sh", path]), &[], LONG).await, expected, "{mode:o}");
+            assert_eq!(
+                run(&command(&[path]), &[], LONG).await,
+                expected,
+                "{mode:o}"
+            );
+            assert_eq!(
+                run(&command(&["/bin/sh", path]), &[], LONG).await,
+                expected,
+                "{mode:o}"
+            );
         }
         std::fs::remove_file(&script).unwrap();
     }
@@ -281,23 +331,40 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_cannot_be_read_now_fails_only_its_own_check() {
         let pipe = std::env::temp_dir().join(format!("chinthe-pipe-{}", std::process::id()));
-        assert_eq!(run(&command(&["mkfifo", pipe.to_str().unwrap()]), &[], LONG).await, Ok(()));
+        assert_eq!(
+            run(&command(&["mkfifo", pipe.to_str().unwrap()]), &[], LONG).await,
+            Ok(())
+        );
         let blocked = command(&["true", pipe.to_str().unwrap()]);
         let limit = Duration::from_millis(100);
         let other = command(&["true"]);
         for _ in 0..2 * SEARCHES_PER_COMMAND {
             let outcomes = tokio::join!(run(&blocked, &[], limit), run(&other, &[], LONG));
-            assert_eq!(outcomes, (Err(CommandFailure::Timeout(LastLines::default())), Ok(())));
+            assert_eq!(
+                outcomes,
+                (Err(CommandFailure::Timeout(LastLines::default())), Ok(()))
+            );
         }
         // Ends the threads that wait for the pipe.
-        drop(std::fs::OpenOptions::new().read(true).write(true).open(&pipe).unwrap());
+        drop(
+            std::fs::OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(&pipe)
+                .unwrap(),
+        );
         std::fs::remove_file(&pipe).unwrap();
     }
 
     #[tokio::test]
     async fn a_command_with_much_output_is_not_blocked() {
         assert_eq!(
-            run(&shell("head -c 4000000 /dev/zero; head -c 4000000 /dev/zero >&2"), &[], LONG).await,
+            run(
+                &shell("head -c 4000000 /dev/zero; head -c 4000000 /dev/zero >&2"),
+                &[],
+                LONG
+            )
+            .await,
             Ok(())
         );
     }
@@ -305,10 +372,22 @@ mod tests {
     #[tokio::test]
     async fn a_failure_has_the_last_lines_of_both_outputs() {
         for (script, expected) in [
-            ("seq 100000; echo no route >&2; exit 2", "exit status 2, output: 99999 | 100000 | no route"),
-            ("printf half; kill -9 $$", "killed by signal 9, output: half"),
+            (
+                "seq 100000; echo no route >&2; exit 2",
+                "exit status 2, output: 99999 | 100000 | no route",
+            ),
+            (
+                "printf half; kill -9 $$",
+                "killed by signal 9, output: half",
+            ),
         ] {
-            assert_eq!(run(&shell(script), &[], LONG).await.unwrap_err().to_string(), expected);
+            assert_eq!(
+                run(&shell(script), &[], LONG)
+                    .await
+                    .unwrap_err()
+                    .to_string(),
+                expected
+            );
         }
     }
 
@@ -322,9 +401,18 @@ mod tests {
     async fn a_process_that_a_command_leaves_running_does_not_delay_the_result_and_can_print() {
         let pid = PidFile::new("left");
         let file = pid.path().display();
-        let child = format!("until [ -e {file} ]; do sleep 0.01; done; seq 100000 && echo $$ > {file}");
-        let outcome = run(&shell(&format!("({child}) & echo started; exit 1")), &[], LONG).await;
-        assert_eq!(outcome, Err(CommandFailure::Status(1, LastLines::of(b"started"))));
+        let child =
+            format!("until [ -e {file} ]; do sleep 0.01; done; seq 100000 && echo $$ > {file}");
+        let outcome = run(
+            &shell(&format!("({child}) & echo started; exit 1")),
+            &[],
+            LONG,
+        )
+        .await;
+        assert_eq!(
+            outcome,
+            Err(CommandFailure::Status(1, LastLines::of(b"started")))
+        );
         std::fs::write(pid.path(), "").unwrap();
         pid.wait_for_pid().await;
     }
@@ -347,7 +435,10 @@ mod tests {
                 match std::fs::read_to_string(self.path()) {
                     Ok(text) if text.ends_with('\n') => return text.trim().to_owned(),
                     Ok(_) | Err(_) => {
-                        assert!(Instant::now() < deadline, "the command has written no process id");
+                        assert!(
+                            Instant::now() < deadline,
+                            "the command has written no process id"
+                        );
                         sleep(Duration::from_millis(1)).await;
                     }
                 }
@@ -385,10 +476,16 @@ mod tests {
     #[tokio::test]
     async fn a_command_that_ignores_sigterm_is_killed() {
         let pid = PidFile::new("sigterm");
-        let script = format!("trap '' TERM; echo $$ > {}; while :; do sleep 1; done", pid.path().display());
+        let script = format!(
+            "trap '' TERM; echo $$ > {}; while :; do sleep 1; done",
+            pid.path().display()
+        );
         let outcome = run(&shell(&script), &[], Duration::from_millis(300)).await;
         // The shell may report the end of `sleep`.
-        assert!(matches!(outcome, Err(CommandFailure::Timeout(_))), "{outcome:?}");
+        assert!(
+            matches!(outcome, Err(CommandFailure::Timeout(_))),
+            "{outcome:?}"
+        );
         wait_for_end_of(&pid.wait_for_pid().await).await;
     }
 
@@ -405,13 +502,22 @@ mod tests {
             fall: 1,
             passes_on_one: false,
         };
-        let endless = shell(&format!("echo $$ > {}; exec sleep 1000", pid.path().display()));
+        let endless = shell(&format!(
+            "echo $$ > {}; exec sleep 1000",
+            pid.path().display()
+        ));
         let (sender, mut reports) = mpsc::channel(100);
         let report: Reporter = Arc::new(move |report| drop(sender.try_send(report)));
         let health = HealthChecks::start(report).unwrap();
-        health.replace(&[], &[check("endless", endless), check("disk", command(&["true"]))]);
+        health.replace(
+            &[],
+            &[check("endless", endless), check("disk", command(&["true"]))],
+        );
         for _ in 0..3 {
-            let expected = HealthReport::Command { check: check_id("disk"), outcome: Ok(()) };
+            let expected = HealthReport::Command {
+                check: check_id("disk"),
+                outcome: Ok(()),
+            };
             assert_eq!(reports.recv().await, Some(expected));
         }
         let pid = pid.wait_for_pid().await;

@@ -23,27 +23,39 @@ pub(super) async fn until<T>(
     deadline: Instant,
     work: impl Future<Output = Result<T, HealthCheckFailure>>,
 ) -> Result<T, HealthCheckFailure> {
-    timeout_at(deadline, work).await.unwrap_or(Err(HealthCheckFailure::Timeout))
+    timeout_at(deadline, work)
+        .await
+        .unwrap_or(Err(HealthCheckFailure::Timeout))
 }
 
 /// Connects with SYN, SYN-ACK and RST.
 ///
-/// The connection is never established for the backend, whose `accept` does not return. `HAProxy` does the same: without
-/// quick acknowledgements the kernel delays the last segment of the handshake, and with a linger time of zero the close
-/// sends a reset instead.
+/// The connection is never established for the backend, whose `accept` does not return. `HAProxy`
+/// does the same: without quick acknowledgements the kernel delays the last segment of the
+/// handshake, and with a linger time of zero the close sends a reset instead.
 pub(super) async fn handshake(address: SocketAddr) -> Result<(), HealthCheckFailure> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    };
     handshake_with(socket?, address).await
 }
 
 /// A [`handshake`] with a socket that has further options.
-pub(super) async fn handshake_with(socket: TcpSocket, address: SocketAddr) -> Result<(), HealthCheckFailure> {
+pub(super) async fn handshake_with(
+    socket: TcpSocket,
+    address: SocketAddr,
+) -> Result<(), HealthCheckFailure> {
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
-    let connection = socket.connect(address).await.map_err(|error| match error.into() {
-        HealthCheckFailure::Closed => HealthCheckFailure::Refused,
-        failure => failure,
-    })?;
+    let connection = socket
+        .connect(address)
+        .await
+        .map_err(|error| match error.into() {
+            HealthCheckFailure::Closed => HealthCheckFailure::Refused,
+            failure => failure,
+        })?;
     refuse_own_socket(connection, address).map(drop)
 }
 
@@ -51,7 +63,8 @@ pub(super) async fn handshake_with(socket: TcpSocket, address: SocketAddr) -> Re
 pub(super) struct Session<'s> {
     pub(super) check: &'s HealthCheck,
     pub(super) address: IpAddr,
-    /// The `Host` header of HTTP. Without its port it is the server's name (SNI), unless the check has one. An IP address is not sent.
+    /// The `Host` header of HTTP. Without its port it is the server's name (SNI), unless the check
+    /// has one. An IP address is not sent.
     pub(super) host: &'s str,
     /// The check's `drain_status`, unless the backend is down.
     pub(super) drain_status: Option<u16>,
@@ -69,14 +82,24 @@ impl Session<'_> {
     ) -> Result<Conversation, HealthCheckFailure> {
         let connect = self.connect(port, is_encrypted);
         let (stream, since) = match self.check.connect_timeout {
-            Some(limit) => (until(Instant::now() + limit, connect).await?, Instant::now()),
-            None => (until(self.started_at + self.timeout, connect).await?, self.started_at),
+            Some(limit) => (
+                until(Instant::now() + limit, connect).await?,
+                Instant::now(),
+            ),
+            None => (
+                until(self.started_at + self.timeout, connect).await?,
+                self.started_at,
+            ),
         };
         Ok(Conversation::new(stream, since + self.timeout))
     }
 
     /// Opens a stream. It begins with the PROXY header, if the backend expects one.
-    async fn connect(&self, port: u16, is_encrypted: bool) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+    async fn connect(
+        &self,
+        port: u16,
+        is_encrypted: bool,
+    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
         let address = SocketAddr::new(self.address, port);
         let mut stream = open(address).await?;
         let header = match self.check.proxy_header {
@@ -86,7 +109,11 @@ impl Session<'_> {
             None => Vec::new(),
         };
         stream.write_all(&header).await?;
-        if is_encrypted { self.encrypt(Box::new(stream)).await } else { Ok(Box::new(stream)) }
+        if is_encrypted {
+            self.encrypt(Box::new(stream)).await
+        } else {
+            Ok(Box::new(stream))
+        }
     }
 
     /// Begins TLS on an open stream.
@@ -94,18 +121,30 @@ impl Session<'_> {
         &self,
         stream: Box<dyn Stream>,
     ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
-        let name = self.check.tls.server_name.as_deref().unwrap_or(http::without_port(self.host));
-        let name = name.to_owned().try_into().unwrap_or_else(|_| self.address.into());
+        let name = self
+            .check
+            .tls
+            .server_name
+            .as_deref()
+            .unwrap_or(http::without_port(self.host));
+        let name = name
+            .to_owned()
+            .try_into()
+            .unwrap_or_else(|_| self.address.into());
         tls::connect(stream, &self.check.tls, name).await
     }
 }
 
 /// Opens a plain connection.
 ///
-/// A server can answer and reset the connection before this thread sees that it was established. The answer is then still
-/// readable, but tokio's `connect` would drop it.
+/// A server can answer and reset the connection before this thread sees that it was established.
+/// The answer is then still readable, but tokio's `connect` would drop it.
 pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        None,
+    )?;
     // A request that follows a PROXY header must not wait for an acknowledgement.
     socket.set_tcp_nodelay(true)?;
     match socket.connect(&address.into()) {
@@ -120,17 +159,21 @@ pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, HealthCheckFa
     }
 }
 
-/// Carries out the end of a connection in the background, so that the result of the check does not wait for it.
+/// Carries out the end of a connection in the background, so that the result of the check does not
+/// wait for it.
 pub(super) fn close_later(end: impl Future<Output = ()> + Send + 'static) {
     /// For backends that keep the connection open.
     const LONGEST_END: Duration = Duration::from_secs(1);
     tokio::spawn(timeout(LONGEST_END, end));
 }
 
-fn refuse_own_socket(connection: TcpStream, address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
+fn refuse_own_socket(
+    connection: TcpStream,
+    address: SocketAddr,
+) -> Result<TcpStream, HealthCheckFailure> {
     if connection.local_addr()? == address {
-        // No program listens on this local port, and the kernel chose the same port for our end: the socket is connected
-        // to itself (TCP simultaneous open).
+        // No program listens on this local port, and the kernel chose the same port for our end:
+        // the socket is connected to itself (TCP simultaneous open).
         return Err(HealthCheckFailure::Refused);
     }
     Ok(connection)
@@ -150,10 +193,17 @@ mod tests {
         let server = async {
             let (mut stream, _) = listener.accept().unwrap();
             io::Write::write_all(&mut stream, b"a").unwrap();
-            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+            SockRef::from(&stream)
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
         };
         let (client, ()) = tokio::join!(open(listener.local_addr().unwrap()), server);
-        assert_eq!(tokio::io::AsyncReadExt::read_u8(&mut client.unwrap()).await.unwrap(), b'a');
+        assert_eq!(
+            tokio::io::AsyncReadExt::read_u8(&mut client.unwrap())
+                .await
+                .unwrap(),
+            b'a'
+        );
     }
 
     #[tokio::test]
@@ -163,13 +213,18 @@ mod tests {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
             let (address, began) = (listener.local_addr().unwrap(), Instant::now());
             handshake(address).await.unwrap();
-            // If this thread stalls before the close, the kernel's delayed ACK completes the handshake after 40 ms.
+            // If this thread stalls before the close, the kernel's delayed ACK completes the
+            // handshake after 40 ms.
             if began.elapsed() < Duration::from_millis(20) {
-                // The kernel queues connections in order: an established health check would be accepted first.
+                // The kernel queues connections in order: an established health check would be
+                // accepted first.
                 let client = std::net::TcpStream::connect(address).unwrap();
                 assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
                 listener.set_nonblocking(true).unwrap();
-                assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+                assert_eq!(
+                    listener.accept().unwrap_err().kind(),
+                    io::ErrorKind::WouldBlock
+                );
                 checked += 1;
             }
         }

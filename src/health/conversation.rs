@@ -23,7 +23,12 @@ pub(super) struct Conversation {
 
 impl Conversation {
     pub(super) fn new(stream: Box<dyn Stream>, deadline: Instant) -> Self {
-        Self { stream, answer: Vec::new(), end: None, deadline }
+        Self {
+            stream,
+            answer: Vec::new(),
+            end: None,
+            deadline,
+        }
     }
 
     pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), HealthCheckFailure> {
@@ -36,7 +41,10 @@ impl Conversation {
     }
 
     /// Continues with TLS.
-    pub(super) async fn encrypt(&mut self, session: &Session<'_>) -> Result<(), HealthCheckFailure> {
+    pub(super) async fn encrypt(
+        &mut self,
+        session: &Session<'_>,
+    ) -> Result<(), HealthCheckFailure> {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         self.stream = until(self.deadline, session.encrypt(plain)).await?;
         Ok(())
@@ -47,8 +55,9 @@ impl Conversation {
         std::mem::replace(self, next).close();
     }
 
-    /// Reads until `judge` has a result. It gets the answer so far, which is never empty, and whether that is the whole
-    /// answer: the connection has ended in any way, or `limit` bytes have arrived.
+    /// Reads until `judge` has a result. It gets the answer so far, which is never empty, and
+    /// whether that is the whole answer: the connection has ended in any way, or `limit` bytes have
+    /// arrived.
     ///
     /// The error is the reason why there is no result.
     pub(super) async fn judge<T>(
@@ -77,15 +86,26 @@ impl Conversation {
         }
     }
 
-    /// Reads until the answer is complete. If that does not happen, the beginning of the answer is the reason.
+    /// Reads until the answer is complete. If that does not happen, the beginning of the answer is
+    /// the reason.
     pub(super) async fn receive(
         &mut self,
         is_complete: impl Fn(&[u8]) -> bool,
     ) -> Result<&[u8], HealthCheckFailure> {
-        let judge = |answer: &[u8], _| if is_complete(answer) { Poll::Ready(()) } else { Poll::Pending };
+        let judge = |answer: &[u8], _| {
+            if is_complete(answer) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        };
         match self.judge(LONGEST_ANSWER, judge).await {
             Ok(()) => Ok(&self.answer),
-            Err(failure) => Err(if self.answer.is_empty() { failure } else { self.unexpected() }),
+            Err(failure) => Err(if self.answer.is_empty() {
+                failure
+            } else {
+                self.unexpected()
+            }),
         }
     }
 

@@ -18,7 +18,8 @@ const LONGEST_ANSWER: usize = 4096;
 /// A host reports a closed port within one round trip.
 const REFUSAL_TIME: Duration = Duration::from_millis(200);
 
-/// Sends a datagram for each `send`, or an empty one, and compares the answers. `limit` is the check's timeout.
+/// Sends a datagram for each `send`, or an empty one, and compares the answers. `limit` is the
+/// check's timeout.
 pub(super) async fn exchange(
     address: SocketAddr,
     steps: &[Step],
@@ -36,7 +37,11 @@ pub(super) async fn exchange(
                 socket.send(bytes).await?;
                 answer = None;
             }
-            Step::Expect(Expect { expected: Expected::Bytes(pattern), is_negated, min_bytes }) => {
+            Step::Expect(Expect {
+                expected: Expected::Bytes(pattern),
+                is_negated,
+                min_bytes,
+            }) => {
                 let bytes = match answer {
                     Some(bytes) => bytes,
                     None => receive(&socket).await?,
@@ -61,15 +66,21 @@ pub(super) async fn exchange(
     Ok(())
 }
 
-/// Sends an empty datagram. Returns whether an answer arrives within `time`. Fails if the host refuses the datagram.
+/// Sends an empty datagram. Returns whether an answer arrives within `time`. Fails if the host
+/// refuses the datagram.
 pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, HealthCheckFailure> {
     let socket = connect(address).await?;
     socket.send(&[]).await?;
-    timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| Ok(answer.map(|_| true)?))
+    timeout(time, receive(&socket))
+        .await
+        .map_or(Ok(false), |answer| Ok(answer.map(|_| true)?))
 }
 
 /// Sends the datagram of a path check, and waits for the reply of the proxy.
-pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result<(), HealthCheckFailure> {
+pub(super) async fn check_path(
+    socket: UdpSocket,
+    address: SocketAddr,
+) -> Result<(), HealthCheckFailure> {
     socket.connect(address).await?;
     socket.send(path_check::QUESTION).await?;
     Ok(receive(&socket).await.map(drop)?)
@@ -77,7 +88,11 @@ pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result
 
 /// The source address with which the kernel chooses one for packets to `address`.
 pub(super) fn any_address(address: SocketAddr) -> IpAddr {
-    if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    if address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
 }
 
 async fn connect(address: SocketAddr) -> Result<UdpSocket, HealthCheckFailure> {

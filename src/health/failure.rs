@@ -62,7 +62,8 @@ impl HealthCheckFailure {
         matches!(self.label(), "status" | "answer" | "command")
     }
 
-    /// An answer that does not match. Its first line is kept if it is text, otherwise its first bytes.
+    /// An answer that does not match. Its first line is kept if it is text, otherwise its first
+    /// bytes.
     pub(super) fn answer(bytes: &[u8]) -> Self {
         /// Characters of a text that are shown.
         const TEXT_LENGTH: usize = 100;
@@ -72,7 +73,10 @@ impl HealthCheckFailure {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let first = lines.next().unwrap_or("(empty)");
         let is_text = !first.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER);
-        let first_bytes = bytes.iter().take(BYTES_LENGTH).map(|byte| format!("{byte:02x}"));
+        let first_bytes = bytes
+            .iter()
+            .take(BYTES_LENGTH)
+            .map(|byte| format!("{byte:02x}"));
         Self::Answer(if is_text {
             first.chars().take(TEXT_LENGTH).collect()
         } else {
@@ -84,7 +88,9 @@ impl HealthCheckFailure {
 impl From<io::Error> for HealthCheckFailure {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(_)) => return Self::Tls("the answer is not TLS".into()),
+            Some(rustls::Error::InvalidMessage(_)) => {
+                return Self::Tls("the answer is not TLS".into());
+            }
             Some(error) => return Self::Tls(error.to_string()),
             None => {}
         }
@@ -119,12 +125,18 @@ mod tests {
     #[test]
     fn an_unexpected_answer_is_shown_as_text_if_it_is_one() {
         for (answer, shown) in [
-            (&b"-NOAUTH Authentication required.\r\n"[..], "-NOAUTH Authentication required."),
+            (
+                &b"-NOAUTH Authentication required.\r\n"[..],
+                "-NOAUTH Authentication required.",
+            ),
             (b"\r\n<html>\r\n<head>", "<html>"),
             (b"", "(empty)"),
             (b"\x4a\x00\x00\x00\x0a5.5", "4a 00 00 00 0a 35 2e 35"),
         ] {
-            assert_eq!(HealthCheckFailure::answer(answer).to_string(), format!("unexpected answer: {shown}"));
+            assert_eq!(
+                HealthCheckFailure::answer(answer).to_string(),
+                format!("unexpected answer: {shown}")
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! HTTP/1 for health checks: the request, and a reader of answers that accepts what haproxy or keepalived accept.
+//! HTTP/1 for health checks: the request, and a reader of answers that accepts what haproxy or
+//! keepalived accept.
 //!
-//! A library for clients refuses answers that real health endpoints send: before the request, with a wrong length, or without
-//! an orderly end. keepalived reads only the status, and haproxy refuses malformed answers. So the reader accepts and marks those.
+//! A library for clients refuses answers that real health endpoints send: before the request, with
+//! a wrong length, or without an orderly end. keepalived reads only the status, and haproxy refuses
+//! malformed answers. So the reader accepts and marks those.
 
 use std::task::Poll;
 
@@ -11,7 +13,15 @@ use chinthe_config::HttpCheck;
 pub(super) const LONGEST_ANSWER: usize = 64 * 1024;
 
 /// The bytes of the request. `host` is the value of the `Host` header.
-pub(super) fn request(HttpCheck { method, path, request, .. }: &HttpCheck, host: &str) -> Vec<u8> {
+pub(super) fn request(
+    HttpCheck {
+        method,
+        path,
+        request,
+        ..
+    }: &HttpCheck,
+    host: &str,
+) -> Vec<u8> {
     let usual = || {
         format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: chinthe\r\nConnection: close\r\n\r\n"
@@ -20,10 +30,19 @@ pub(super) fn request(HttpCheck { method, path, request, .. }: &HttpCheck, host:
     request.clone().unwrap_or_else(usual).into_bytes()
 }
 
-/// The `Host` header for a backend: with brackets around an IPv6 address, and without the usual port.
+/// The `Host` header for a backend: with brackets around an IPv6 address, and without the usual
+/// port.
 pub(super) fn host(backend: &str, port: u16, tls: bool) -> String {
-    let name = if backend.contains(':') { format!("[{backend}]") } else { backend.to_owned() };
-    if port == if tls { 443 } else { 80 } { name } else { format!("{name}:{port}") }
+    let name = if backend.contains(':') {
+        format!("[{backend}]")
+    } else {
+        backend.to_owned()
+    };
+    if port == if tls { 443 } else { 80 } {
+        name
+    } else {
+        format!("{name}:{port}")
+    }
 }
 
 pub(super) fn without_port(host: &str) -> &str {
@@ -48,22 +67,46 @@ pub(super) struct Answer<'a> {
 }
 
 impl<'a> Answer<'a> {
-    /// Reads the bytes that have arrived (RFC 9112). `None` if they are not HTTP. `is_head`: the request's method was `HEAD`.
+    /// Reads the bytes that have arrived (RFC 9112). `None` if they are not HTTP. `is_head`: the
+    /// request's method was `HEAD`.
     pub(super) fn read(all: &'a [u8], is_head: bool) -> Poll<Option<Self>> {
         let mut bytes = all.trim_ascii_start();
-        let has_leading_space = all[..all.len() - bytes.len()].iter().any(|byte| !b"\r\n".contains(byte));
+        let has_leading_space = all[..all.len() - bytes.len()]
+            .iter()
+            .any(|byte| !b"\r\n".contains(byte));
         // Media servers are checked with the same requests.
-        if ![b"HTTP/", b"RTSP/"].iter().any(|name| name.starts_with(&bytes[..bytes.len().min(5)])) {
+        if ![b"HTTP/", b"RTSP/"]
+            .iter()
+            .any(|name| name.starts_with(&bytes[..bytes.len().min(5)]))
+        {
             return Poll::Ready(None);
         }
-        let Some(first) = take_line(&mut bytes) else { return Poll::Pending };
-        let mut words = first.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let (version, code) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-        let Some(status @ 100..1000) = number(code, 10) else { return Poll::Ready(None) };
+        let Some(first) = take_line(&mut bytes) else {
+            return Poll::Pending;
+        };
+        let mut words = first
+            .split(u8::is_ascii_whitespace)
+            .filter(|word| !word.is_empty());
+        let (version, code) = (
+            words.next().unwrap_or_default(),
+            words.next().unwrap_or_default(),
+        );
+        let Some(status @ 100..1000) = number(code, 10) else {
+            return Poll::Ready(None);
+        };
         let (headers, body) = (Vec::new(), Vec::new());
-        let mut answer = Self { status: status as u16, headers, body, is_whole: true, malformed: None };
+        let mut answer = Self {
+            status: status as u16,
+            headers,
+            body,
+            is_whole: true,
+            malformed: None,
+        };
         let is_version = matches!(version, [_, _, _, _, b'/', b'0'..=b'9', b'.', b'0'..=b'9']);
-        answer.require(is_version && !has_leading_space && !first.contains(&b'\r'), "status line");
+        answer.require(
+            is_version && !has_leading_space && !first.contains(&b'\r'),
+            "status line",
+        );
         loop {
             match take_line(&mut bytes) {
                 None => return Poll::Pending,
@@ -87,34 +130,59 @@ impl<'a> Answer<'a> {
         /// haproxy's limits.
         const MOST_HEADERS: usize = 100;
         const LONGEST_NAME: usize = 255;
-        let is_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
-        let is_valid = match (line, self.headers.last_mut(), line.iter().position(|byte| *byte == b':')) {
+        let is_token =
+            |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
+        let is_valid = match (
+            line,
+            self.headers.last_mut(),
+            line.iter().position(|byte| *byte == b':'),
+        ) {
             // The line continues the previous one (RFC 9112 section 5.2).
             ([b' ' | b'\t', ..], Some((_, value)), _) => {
                 *value = [&value[..], b"  ", line].concat().trim_ascii().to_vec();
                 true
             }
             (_, _, Some(colon)) => {
-                self.headers.push((line[..colon].trim_ascii(), line[colon + 1..].trim_ascii().to_vec()));
+                self.headers.push((
+                    line[..colon].trim_ascii(),
+                    line[colon + 1..].trim_ascii().to_vec(),
+                ));
                 (1..=LONGEST_NAME).contains(&colon) && line[..colon].iter().all(is_token)
             }
             (_, _, None) => false,
         };
-        self.require(is_valid && !line.contains(&b'\r') && self.headers.len() <= MOST_HEADERS, "header");
+        self.require(
+            is_valid && !line.contains(&b'\r') && self.headers.len() <= MOST_HEADERS,
+            "header",
+        );
     }
 
     /// The items between the commas of all headers with this name.
     fn items(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        let named = self.headers.iter().filter(move |(found, _)| found.eq_ignore_ascii_case(name.as_bytes()));
-        named.flat_map(|(_, value)| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+        let named = self
+            .headers
+            .iter()
+            .filter(move |(found, _)| found.eq_ignore_ascii_case(name.as_bytes()));
+        named
+            .flat_map(|(_, value)| value.split(|byte| *byte == b','))
+            .map(<[u8]>::trim_ascii)
     }
 
     fn read_framing(&mut self) -> Framing {
-        let lengths: Vec<_> = self.items("content-length").map(|length| number(length, 10)).collect();
-        let codings = self.items("transfer-encoding").filter(|coding| !coding.is_empty());
-        let chunked: Vec<bool> = codings.map(|coding| coding.eq_ignore_ascii_case(b"chunked")).collect();
+        let lengths: Vec<_> = self
+            .items("content-length")
+            .map(|length| number(length, 10))
+            .collect();
+        let codings = self
+            .items("transfer-encoding")
+            .filter(|coding| !coding.is_empty());
+        let chunked: Vec<bool> = codings
+            .map(|coding| coding.eq_ignore_ascii_case(b"chunked"))
+            .collect();
         self.require(
-            lengths.iter().all(|length| length.is_some() && *length == lengths[0]),
+            lengths
+                .iter()
+                .all(|length| length.is_some() && *length == lengths[0]),
             "Content-Length",
         );
         self.require(matches!(chunked[..], [] | [true]), "Transfer-Encoding");
@@ -132,8 +200,13 @@ impl<'a> Answer<'a> {
                 length <= bytes.len()
             }
             Framing::Chunks => loop {
-                let Some(line) = take_line(&mut bytes) else { break false };
-                let size = line.split(|byte| *byte == b';').next().and_then(|size| number(size, 16));
+                let Some(line) = take_line(&mut bytes) else {
+                    break false;
+                };
+                let size = line
+                    .split(|byte| *byte == b';')
+                    .next()
+                    .and_then(|size| number(size, 16));
                 self.require(size.is_some(), "chunk");
                 let Some(size @ 1..) = size else { break true };
                 let (chunk, rest) = bytes.split_at(size.min(bytes.len()));
@@ -162,7 +235,9 @@ fn take_line<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 fn number(digits: &[u8], radix: u32) -> Option<usize> {
     let digits = str::from_utf8(digits).ok()?.trim();
-    usize::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
+    usize::from_str_radix(digits, radix)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))
 }
 
 #[cfg(test)]
@@ -178,17 +253,28 @@ mod tests {
             ("HTTP/1.1 100 Continue\r\n\r\n", "100  true"),
             ("HTTP/1.0 200\n\nab", "200 ab false"),
             ("HTTP/1.1 204 x\r\n\r\n", "204  true"),
-            ("HTTP/1.1 200 x\r\nContent-Length: 1\r\n\r\nab", "200 a true"),
+            (
+                "HTTP/1.1 200 x\r\nContent-Length: 1\r\n\r\nab",
+                "200 a true",
+            ),
             (
                 "HTTP/1.1 200 x\r\nTransfer-Encoding: chunked\r\n\r\n1;x\r\na\r\nffffffffffffffff\r\nb",
                 "200 ab false",
             ),
-            ("HTTP/1.1 200 x\r\nTransfer-Encoding: Chunked\r\n\r\n1\r\na\r\n0\r\n", "200 a true"),
+            (
+                "HTTP/1.1 200 x\r\nTransfer-Encoding: Chunked\r\n\r\n1\r\na\r\n0\r\n",
+                "200 a true",
+            ),
         ] {
             let found = match Answer::read(bytes.as_bytes(), false) {
                 Poll::Pending => "pending".to_owned(),
                 Poll::Ready(None) => "not HTTP".to_owned(),
-                Poll::Ready(Some(Answer { status, body, is_whole, .. })) => {
+                Poll::Ready(Some(Answer {
+                    status,
+                    body,
+                    is_whole,
+                    ..
+                })) => {
                     format!("{status} {} {is_whole}", body.escape_ascii())
                 }
             };
@@ -200,10 +286,22 @@ mod tests {
     fn the_host_header_has_the_port_unless_it_is_the_usual_one() {
         for (backend, port, tls, expected, name) in [
             ("web1.example", 80, false, "web1.example", "web1.example"),
-            ("web1.example", 443, false, "web1.example:443", "web1.example"),
+            (
+                "web1.example",
+                443,
+                false,
+                "web1.example:443",
+                "web1.example",
+            ),
             ("192.0.2.1", 8443, true, "192.0.2.1:8443", "192.0.2.1"),
             ("2001:db8::1", 443, true, "[2001:db8::1]", "2001:db8::1"),
-            ("2001:db8::1", 8008, true, "[2001:db8::1]:8008", "2001:db8::1"),
+            (
+                "2001:db8::1",
+                8008,
+                true,
+                "[2001:db8::1]:8008",
+                "2001:db8::1",
+            ),
         ] {
             let host = host(backend, port, tls);
             assert_eq!((host.as_str(), without_port(&host)), (expected, name));

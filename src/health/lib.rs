@@ -1,6 +1,7 @@
 //! Health checks of the backends, path checks, and the commands of `[[check]]` and `notify`.
 //!
-//! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of the metrics:
+//! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of
+//! the metrics:
 //!
 //! ```text
 //!                                         ┌── a task for each name of a backend ─────┐
@@ -8,8 +9,8 @@
 //!                                         └── a task for each command ───────────────┘
 //! ```
 //!
-//! A task runs its check, reports the result and waits for `interval`. The core decides by `rise` and `fall` what the
-//! results mean.
+//! A task runs its check, reports the result and waits for `interval`. The core decides by `rise`
+//! and `fall` what the results mean.
 
 mod agent;
 mod backends;
@@ -95,7 +96,8 @@ pub enum HealthReport {
 /// Receives the reports on the health thread, so it must not block.
 pub(crate) type Reporter = Arc<dyn Fn(HealthReport) + Send + Sync>;
 
-/// Controls the health thread. Dropping it stops all checks and kills their commands, after a short wait for those of `notify`.
+/// Controls the health thread. Dropping it stops all checks and kills their commands, after a short
+/// wait for those of `notify`.
 #[derive(Debug)]
 pub struct HealthChecks {
     /// `None` only while this is dropped: the thread ends when the channel is closed.
@@ -105,10 +107,16 @@ pub struct HealthChecks {
 
 #[derive(Debug)]
 enum Order {
-    Replace { backends: Vec<Target>, commands: Vec<Check> },
+    Replace {
+        backends: Vec<Target>,
+        commands: Vec<Check>,
+    },
     CheckNow(BackendId),
     PortClosed(BackendId, SocketAddr),
-    Pause { backend: BackendId, pause: bool },
+    Pause {
+        backend: BackendId,
+        pause: bool,
+    },
     Notify(Arc<StateChange>),
     CheckPaths(BTreeMap<u64, PathCheck>),
 }
@@ -116,34 +124,46 @@ enum Order {
 impl HealthChecks {
     /// Starts the thread. It has nothing to check until [`replace`](Self::replace) is called.
     pub fn start(report: Reporter) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let (orders, received) = unbounded_channel();
-        let thread = std::thread::Builder::new().name("health".into()).spawn(move || {
-            runtime.block_on(run(received, report));
-            // A lookup of a name can't be cancelled; it must not delay the end of the process.
-            runtime.shutdown_background();
-        })?;
-        Ok(Self { orders: Some(orders), thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("health".into())
+            .spawn(move || {
+                runtime.block_on(run(received, report));
+                // A lookup of a name can't be cancelled; it must not delay the end of the process.
+                runtime.shutdown_background();
+            })?;
+        Ok(Self {
+            orders: Some(orders),
+            thread: Some(thread),
+        })
     }
 
-    /// Replaces the backends and the commands. Those with the same settings as before keep their schedule, the others are
-    /// checked at once.
+    /// Replaces the backends and the commands. Those with the same settings as before keep their
+    /// schedule, the others are checked at once.
     pub fn replace(&self, services: &[Service], checks: &[Check]) {
-        self.order(Order::Replace { backends: backends::targets(services), commands: checks.to_vec() });
+        self.order(Order::Replace {
+            backends: backends::targets(services),
+            commands: checks.to_vec(),
+        });
     }
 
-    /// Checks a backend now instead of after its interval, but at most once in 20 ms. Does nothing if the backend is
-    /// paused or unknown.
+    /// Checks a backend now instead of after its interval, but at most once in 20 ms. Does nothing
+    /// if the backend is paused or unknown.
     pub fn check_now(&self, backend: BackendId) {
         self.order(Order::CheckNow(backend));
     }
 
-    /// Reports that the UDP port of a backend has refused a client. Its checks fail until the port is open again.
+    /// Reports that the UDP port of a backend has refused a client. Its checks fail until the port
+    /// is open again.
     pub fn report_closed_port(&self, backend: BackendId, address: SocketAddr) {
         self.order(Order::PortClosed(backend, address));
     }
 
-    /// Pauses a backend's health checks, or resumes them at once. A check that is interrupted is not reported.
+    /// Pauses a backend's health checks, or resumes them at once. A check that is interrupted is
+    /// not reported.
     pub fn pause(&self, backend: BackendId, pause: bool) {
         self.order(Order::Pause { backend, pause });
     }
@@ -153,7 +173,8 @@ impl HealthChecks {
         self.order(Order::Notify(Arc::new(change)));
     }
 
-    /// Replaces the path checks. Those with the same number as before continue, so a changed check needs a new number.
+    /// Replaces the path checks. Those with the same number as before continue, so a changed check
+    /// needs a new number.
     pub fn check_paths(&self, checks: BTreeMap<u64, PathCheck>) {
         self.order(Order::CheckPaths(checks));
     }
@@ -185,7 +206,10 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut paths = paths::PathChecks::new();
     while let Some(order) = orders.recv().await {
         match order {
-            Order::Replace { backends: targets, commands: checks } => {
+            Order::Replace {
+                backends: targets,
+                commands: checks,
+            } => {
                 let (mut before, mut started) = (std::mem::take(&mut backends), 0);
                 for target in targets {
                     let check = match before.remove(&target.id) {
@@ -202,7 +226,10 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                     let id = check.id;
                     let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
                     let command = unchanged.unwrap_or_else(|| {
-                        let task = Task::spawn(tracked::run_repeatedly(check.clone(), Arc::clone(&report)));
+                        let task = Task::spawn(tracked::run_repeatedly(
+                            check.clone(),
+                            Arc::clone(&report),
+                        ));
                         (check, task)
                     });
                     commands.insert(id, command);

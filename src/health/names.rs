@@ -1,6 +1,7 @@
 //! The addresses of the backends' names: a task for each name looks it up again and again.
 //!
-//! Health checks never wait for a name server. A name keeps its last known addresses while its lookups fail.
+//! Health checks never wait for a name server. A name keeps its last known addresses while its
+//! lookups fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -21,10 +22,12 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// A backend uses no more addresses than this.
 const MAX_ADDRESSES: usize = 64;
 
-/// The addresses of one backend. `None` until the first lookup has ended, which may have found none.
+/// The addresses of one backend. `None` until the first lookup has ended, which may have found
+/// none.
 pub(super) type Known = Option<BTreeSet<SocketAddr>>;
 
-/// For all backends whose address is in the configuration. A channel for each would take nearly a kilobyte.
+/// For all backends whose address is in the configuration. A channel for each would take nearly a
+/// kilobyte.
 static NO_LOOKUPS: LazyLock<watch::Receiver<Known>> = LazyLock::new(|| watch::channel(None).1);
 
 /// The result of a lookup.
@@ -52,13 +55,27 @@ pub(super) struct Addresses {
 impl Addresses {
     pub(super) fn of(endpoint: &Endpoint, backend: BackendId, report: &Reporter) -> Self {
         let name = match endpoint {
-            Endpoint::Address(_) => return Self { known: NO_LOOKUPS.clone(), _lookups: None },
+            Endpoint::Address(_) => {
+                return Self {
+                    known: NO_LOOKUPS.clone(),
+                    _lookups: None,
+                };
+            }
             Endpoint::Name(host, port) => Name::of_host(host, *port),
             Endpoint::Service(name) => Name::of_service(name),
         };
         let (found, known) = watch::channel(None);
-        let lookups = look_up_repeatedly(name, endpoint.to_string(), backend, found, Arc::clone(report));
-        Self { known, _lookups: Some(Task::spawn(lookups)) }
+        let lookups = look_up_repeatedly(
+            name,
+            endpoint.to_string(),
+            backend,
+            found,
+            Arc::clone(report),
+        );
+        Self {
+            known,
+            _lookups: Some(Task::spawn(lookups)),
+        }
     }
 }
 
@@ -116,12 +133,25 @@ struct Name {
 
 impl Name {
     fn of_host(host: &str, port: u16) -> Self {
-        let record = ServiceRecord { priority: 0, weight: 1, host: host.to_owned(), port };
-        Self { service: None, records: vec![record], hosts: BTreeMap::new() }
+        let record = ServiceRecord {
+            priority: 0,
+            weight: 1,
+            host: host.to_owned(),
+            port,
+        };
+        Self {
+            service: None,
+            records: vec![record],
+            hosts: BTreeMap::new(),
+        }
     }
 
     fn of_service(name: &str) -> Self {
-        Self { service: Some(name.to_owned()), records: Vec::new(), hosts: BTreeMap::new() }
+        Self {
+            service: Some(name.to_owned()),
+            records: Vec::new(),
+            hosts: BTreeMap::new(),
+        }
     }
 
     /// Keeps the last known addresses if there is no other one.
@@ -156,11 +186,21 @@ impl Name {
     /// All addresses, the best first.
     fn addresses(&self) -> Vec<ResolvedAddress> {
         let mut addresses = Vec::new();
-        for ServiceRecord { priority, weight, host, port } in &self.records {
+        for ServiceRecord {
+            priority,
+            weight,
+            host,
+            port,
+        } in &self.records
+        {
             for ip in self.hosts.get(host).into_iter().flatten() {
                 let address = SocketAddr::new(*ip, *port);
                 // Records with weight 0 get few connections (RFC 2782).
-                addresses.push(ResolvedAddress { priority: *priority, address, share: (*weight).max(1) });
+                addresses.push(ResolvedAddress {
+                    priority: *priority,
+                    address,
+                    share: (*weight).max(1),
+                });
             }
         }
         addresses.sort_unstable();
@@ -173,7 +213,10 @@ impl Name {
 /// Asks the system's resolver, which also reads `/etc/hosts`.
 async fn look_up_host(host: String) -> Result<BTreeSet<IpAddr>, String> {
     let lookup = spawn_blocking(move || (host, 0).to_socket_addrs());
-    let addresses = lookup.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    let addresses = lookup
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
     Ok(addresses.map(|address| address.ip()).collect())
 }
 
@@ -182,7 +225,12 @@ mod tests {
     use super::*;
 
     fn record(priority: u16, weight: u16, host: &str) -> ServiceRecord {
-        ServiceRecord { priority, weight, host: host.into(), port: 80 }
+        ServiceRecord {
+            priority,
+            weight,
+            host: host.into(),
+            port: 80,
+        }
     }
 
     #[tokio::test]
@@ -204,10 +252,20 @@ mod tests {
         let name = Name {
             service: None,
             records: vec![record(20, 1, "a"), record(10, 0, "b")],
-            hosts: [("a".to_owned(), [one, two].into()), ("b".to_owned(), [two].into())].into(),
+            hosts: [
+                ("a".to_owned(), [one, two].into()),
+                ("b".to_owned(), [two].into()),
+            ]
+            .into(),
         };
-        let resolved =
-            |priority, ip, share| ResolvedAddress { priority, address: SocketAddr::new(ip, 80), share };
-        assert_eq!(name.addresses(), [resolved(10, two, 1), resolved(20, one, 1)]);
+        let resolved = |priority, ip, share| ResolvedAddress {
+            priority,
+            address: SocketAddr::new(ip, 80),
+            share,
+        };
+        assert_eq!(
+            name.addresses(),
+            [resolved(10, two, 1), resolved(20, one, 1)]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The commands of `notify`: a task for each VIP runs them in the order of its transitions.
 //!
-//! Only the latest transition waits for its turn. A late command for an earlier one could move a cloud provider's address to a
-//! node that no longer holds the VIP.
+//! Only the latest transition waits for its turn. A late command for an earlier one could move a
+//! cloud provider's address to a node that no longer holds the VIP.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -45,7 +45,10 @@ pub struct Commands {
 
 impl Commands {
     /// Both commands.
-    pub const ALL: Self = Self { of_state: true, always: true };
+    pub const ALL: Self = Self {
+        of_state: true,
+        always: true,
+    };
 }
 
 /// The result of a run in which a command has failed.
@@ -68,13 +71,24 @@ impl StateChange {
     }
 
     fn environment(&self) -> [(&'static str, String); 8] {
-        let addresses: Vec<String> =
-            self.vip.addresses.iter().map(|address| address.ip.to_string()).collect();
+        let addresses: Vec<String> = self
+            .vip
+            .addresses
+            .iter()
+            .map(|address| address.ip.to_string())
+            .collect();
         [
             ("CHINTHE_NODE", self.node.clone()),
             ("CHINTHE_VIP", self.vip.name.clone()),
             ("CHINTHE_ADDRESSES", addresses.join(" ")),
-            ("CHINTHE_INTERFACE", self.vip.interface.on(&self.node).cloned().unwrap_or_default()),
+            (
+                "CHINTHE_INTERFACE",
+                self.vip
+                    .interface
+                    .on(&self.node)
+                    .cloned()
+                    .unwrap_or_default(),
+            ),
             ("CHINTHE_STATE", self.state().to_owned()),
             ("CHINTHE_CAUSE", self.transition.cause.as_str().to_owned()),
             ("CHINTHE_PRIORITY", self.transition.priority.to_string()),
@@ -93,23 +107,42 @@ impl StateChange {
         };
         let priority = self.transition.priority.to_string();
         let arguments = ["INSTANCE", &self.vip.name, self.state(), &priority].map(str::to_owned);
-        let of_state = if self.commands.of_state { &of_state[..] } else { &[] };
-        let always = if self.commands.always { &notify.always[..] } else { &[] };
+        let of_state = if self.commands.of_state {
+            &of_state[..]
+        } else {
+            &[]
+        };
+        let always = if self.commands.always {
+            &notify.always[..]
+        } else {
+            &[]
+        };
         let (first, second) = tokio::join!(self.run(of_state, &[]), self.run(always, &arguments));
-        let commands = Commands { of_state: first.is_some(), always: second.is_some() };
-        Some(NotifyFailure { commands, reason: first.or(second)? })
+        let commands = Commands {
+            of_state: first.is_some(),
+            always: second.is_some(),
+        };
+        Some(NotifyFailure {
+            commands,
+            reason: first.or(second)?,
+        })
     }
 
     async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
         let (program, limit) = (command.first()?, self.vip.notify.timeout);
-        let reason =
-            match commands::run(&[command, arguments].concat(), &self.environment(), limit).await.err()? {
-                CommandFailure::Timeout(output) => {
-                    format!("killed after {} (`notify_timeout`){output}", duration_text(limit))
-                }
-                CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
-                failure => failure.to_string(),
-            };
+        let reason = match commands::run(&[command, arguments].concat(), &self.environment(), limit)
+            .await
+            .err()?
+        {
+            CommandFailure::Timeout(output) => {
+                format!(
+                    "killed after {} (`notify_timeout`){output}",
+                    duration_text(limit)
+                )
+            }
+            CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
+            failure => failure.to_string(),
+        };
         Some(format!("`{program}`: {reason}"))
     }
 }
@@ -132,7 +165,8 @@ impl Notifier {
             let name = change.vip.name.clone();
             let (latest, changes) = watch::channel(change);
             self.latest.insert(name, latest);
-            self.tasks.spawn(run_until_idle(changes, Arc::clone(report)));
+            self.tasks
+                .spawn(run_until_idle(changes, Arc::clone(report)));
         }
     }
 
@@ -144,7 +178,8 @@ impl Notifier {
     }
 }
 
-/// Shares its thread with [`Notifier::add`], so no change can arrive between the last test and the end of the task.
+/// Shares its thread with [`Notifier::add`], so no change can arrive between the last test and the
+/// end of the task.
 async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: Reporter) {
     loop {
         let change = Arc::clone(&changes.borrow_and_update());
@@ -156,7 +191,10 @@ async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: 
                 Some(NotifyFailure { commands: change.commands, reason: "killed, because the state has changed again".to_owned() })
             }),
         };
-        report(HealthReport::Notified { change: Arc::clone(&change), failure });
+        report(HealthReport::Notified {
+            change: Arc::clone(&change),
+            failure,
+        });
         if !changes.has_changed().unwrap_or(false) {
             return;
         }

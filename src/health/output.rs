@@ -15,7 +15,8 @@ const KEPT_BYTES: usize = 2048;
 const MAX_LINES: usize = 3;
 /// With this many characters, a problem and its hint fit into one value of gossip.
 const MAX_CHARACTERS: usize = 200;
-/// The pause between two reads from a command that prints much. Without it, the command could take all time of the thread.
+/// The pause between two reads from a command that prints much. Without it, the command could take
+/// all time of the thread.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How many pipes stay open for processes that their commands have left running.
 const MAX_LEFT_OPEN: usize = 64;
@@ -27,7 +28,10 @@ pub struct LastLines(String);
 impl LastLines {
     pub(super) fn of(output: &[u8]) -> Self {
         let text = String::from_utf8_lossy(output);
-        let lines = text.rsplit(['\n', '\r']).map(printable).filter(|line| !line.is_empty());
+        let lines = text
+            .rsplit(['\n', '\r'])
+            .map(printable)
+            .filter(|line| !line.is_empty());
         let mut lines: Vec<String> = lines.take(MAX_LINES).collect();
         lines.reverse();
         let text = lines.join(" | ");
@@ -41,7 +45,11 @@ impl LastLines {
 /// The end of a sentence about the command's failure. Empty if the command has printed nothing.
 impl fmt::Display for LastLines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() { Ok(()) } else { write!(f, ", output: {}", self.0) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ", output: {}", self.0)
+        }
     }
 }
 
@@ -49,10 +57,19 @@ impl fmt::Display for LastLines {
 fn printable(line: &str) -> String {
     let mut parts = line.split("\x1b[");
     let first = parts.next().into_iter();
-    let others =
-        parts.map(|part| part.split_once(|c: char| c.is_ascii_alphabetic()).map_or("", |(_, text)| text));
-    let characters = first.chain(others).flat_map(str::chars).map(|c| if c == '\t' { ' ' } else { c });
-    characters.filter(|c| !c.is_control()).collect::<String>().trim().to_owned()
+    let others = parts.map(|part| {
+        part.split_once(|c: char| c.is_ascii_alphabetic())
+            .map_or("", |(_, text)| text)
+    });
+    let characters = first
+        .chain(others)
+        .flat_map(str::chars)
+        .map(|c| if c == '\t' { ' ' } else { c });
+    characters
+        .filter(|c| !c.is_control())
+        .collect::<String>()
+        .trim()
+        .to_owned()
 }
 
 /// The reading end of the pipe that is a command's standard output and standard error.
@@ -68,7 +85,15 @@ impl Output {
     pub(super) fn open() -> io::Result<(Self, PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         let pipe = Receiver::from_owned_fd(reader.into())?;
-        Ok((Self { pipe, end: Vec::new(), length: 0, is_closed: false }, writer))
+        Ok((
+            Self {
+                pipe,
+                end: Vec::new(),
+                length: 0,
+                is_closed: false,
+            },
+            writer,
+        ))
     }
 
     /// Reads while `waiting` is not finished, so that a full pipe doesn't block the command.
@@ -80,10 +105,12 @@ impl Output {
         }
     }
 
-    /// The last lines of a command that has ended. Does not wait for processes that it has left running.
+    /// The last lines of a command that has ended. Does not wait for processes that it has left
+    /// running.
     pub(super) fn finish(mut self) -> LastLines {
         static LEFT_OPEN: Semaphore = Semaphore::const_new(MAX_LEFT_OPEN);
-        // The first read takes all that the command has written. The second one shows whether the pipe is closed.
+        // The first read takes all that the command has written. The second one shows whether the
+        // pipe is closed.
         for _ in 0..2 {
             self.read(|pipe, buffer| Ok(rustix::io::read(pipe, buffer)?));
         }
@@ -109,7 +136,10 @@ impl Output {
         }
     }
 
-    #[allow(clippy::large_stack_arrays, reason = "on the heap, each running command would need a buffer")]
+    #[allow(
+        clippy::large_stack_arrays,
+        reason = "on the heap, each running command would need a buffer"
+    )]
     fn read(&mut self, read: impl FnOnce(&Receiver, &mut [u8]) -> io::Result<usize>) {
         let mut buffer = [0; PIPE_SIZE];
         match read(&self.pipe, &mut buffer) {
@@ -117,7 +147,8 @@ impl Output {
             Ok(0) | Err(_) => self.is_closed = true,
             Ok(length) => {
                 self.length = self.length.saturating_add(length);
-                self.end.extend_from_slice(&buffer[length.saturating_sub(KEPT_BYTES)..length]);
+                self.end
+                    .extend_from_slice(&buffer[length.saturating_sub(KEPT_BYTES)..length]);
                 self.end.drain(..self.end.len().saturating_sub(KEPT_BYTES));
             }
         }

@@ -1,7 +1,7 @@
 //! Path checks: a task for each address finds out whether a client would reach it.
 //!
-//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy
-//! itself answers a datagram.
+//! No program behind the address notices a check. A TCP handshake is reset before it is complete,
+//! and the proxy itself answers a datagram.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,11 +18,13 @@ use super::{HealthCheckFailure, HealthReport, Reporter, Task, connection, datagr
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
 
-/// A path fails after this many failed attempts in a row. At a packet loss of 20 % that happens in one of a billion rounds.
+/// A path fails after this many failed attempts in a row. At a packet loss of 20 % that happens in
+/// one of a billion rounds.
 const ATTEMPTS: u32 = 20;
 /// The number of attempts in each round after that.
 const ATTEMPTS_WHILE_FAILING: u32 = 3;
-/// A path to several backends is lossy if this many attempts of a sample fail. Each attempt gets the next backend.
+/// A path to several backends is lossy if this many attempts of a sample fail. Each attempt gets
+/// the next backend.
 const LOSSY_FAILURES: u32 = 6;
 const SAMPLE_ATTEMPTS: u32 = 30;
 /// The number of direct attempts at the backends behind a path that has failed.
@@ -63,8 +65,9 @@ pub enum PathSource {
     Any,
     /// An address of a VIP that this node holds.
     Vip(IpAddr),
-    /// An own address of this node, and the hop limit by which the ring's rules choose the way: see [`path_check::HOP_LIMIT`].
-    /// All attempts of a round have the same port, so that a router sends them to the same node. The check chooses it.
+    /// An own address of this node, and the hop limit by which the ring's rules choose the way: see
+    /// [`path_check::HOP_LIMIT`]. All attempts of a round have the same port, so that a router
+    /// sends them to the same node. The check chooses it.
     Own(SocketAddr, u8),
 }
 
@@ -87,7 +90,8 @@ pub enum PathOutcome {
     Lossy,
     /// The address has not answered.
     Fails(HealthCheckFailure),
-    /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
+    /// Neither the address nor one of the backends behind it has answered, so the path may be in
+    /// order.
     NoBackend,
     /// This node can't check: it has the address itself, no route or no file descriptor.
     Impossible,
@@ -96,20 +100,25 @@ pub enum PathOutcome {
 /// The running checks, by the numbers that their reports have.
 pub(super) struct PathChecks {
     tasks: BTreeMap<u64, Task>,
-    /// All checks run at whole intervals after this time, so that the thread wakes once for all of them.
+    /// All checks run at whole intervals after this time, so that the thread wakes once for all of
+    /// them.
     epoch: Instant,
 }
 
 impl PathChecks {
     pub(super) fn new() -> Self {
-        Self { tasks: BTreeMap::new(), epoch: Instant::now() }
+        Self {
+            tasks: BTreeMap::new(),
+            epoch: Instant::now(),
+        }
     }
 
     /// A check whose number is known continues.
     pub(super) fn replace(&mut self, checks: BTreeMap<u64, PathCheck>, report: &Reporter) {
         self.tasks.retain(|number, _| checks.contains_key(number));
         for (number, check) in checks {
-            let start = || Task::spawn(check.run_repeatedly(number, self.epoch, Arc::clone(report)));
+            let start =
+                || Task::spawn(check.run_repeatedly(number, self.epoch, Arc::clone(report)));
             self.tasks.entry(number).or_insert_with(start);
         }
     }
@@ -121,7 +130,8 @@ impl PathCheck {
         let (mut due_at, mut last) = (Instant::now() + self.delay, None);
         loop {
             sleep_until(due_at).await;
-            // A port that has failed stays, until its node answers or the router chooses another one.
+            // A port that has failed stays, until its node answers or the router chooses another
+            // one.
             if let PathSource::Own(source, _) = &mut self.source
                 && !matches!(last, Some(PathOutcome::Fails(_)))
             {
@@ -131,13 +141,18 @@ impl PathCheck {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
                     self.run(ATTEMPTS_WHILE_FAILING, false).await
                 }
-                None | Some(PathOutcome::Impossible) if !self.has_route() => PathOutcome::Impossible,
+                None | Some(PathOutcome::Impossible) if !self.has_route() => {
+                    PathOutcome::Impossible
+                }
                 // A single success doesn't end a loss.
                 Some(PathOutcome::Lossy) => self.run(ATTEMPTS, true).await,
                 _ => self.run(ATTEMPTS, false).await,
             };
             if last.as_ref() != Some(&outcome) {
-                report(HealthReport::Path { number, outcome: last.insert(outcome).clone() });
+                report(HealthReport::Path {
+                    number,
+                    outcome: last.insert(outcome).clone(),
+                });
             }
             let (now, interval) = (Instant::now(), self.interval.as_nanos().max(1));
             let into_interval = now.duration_since(epoch + self.delay).as_nanos() % interval;
@@ -149,13 +164,22 @@ impl PathCheck {
         let mut failure = HealthCheckFailure::Timeout;
         // Attempts count instead of time, so that a stall of this process is no failure.
         for left in (0..attempts).rev() {
-            let end = Instant::now() + if left == 0 { LAST_ATTEMPT_TIME } else { ATTEMPT_TIME };
+            let end = Instant::now()
+                + if left == 0 {
+                    LAST_ATTEMPT_TIME
+                } else {
+                    ATTEMPT_TIME
+                };
             failure = match timeout_at(end, self.attempt()).await {
                 Ok(Ok(())) => {
                     // A distant machine answers only the last attempt, which is no sign of a loss.
                     let has_doubt = was_lossy || (1..attempts - 1).contains(&left);
                     let is_lossy = has_doubt && self.is_lossy().await;
-                    return if is_lossy { PathOutcome::Lossy } else { PathOutcome::Works };
+                    return if is_lossy {
+                        PathOutcome::Lossy
+                    } else {
+                        PathOutcome::Works
+                    };
                 }
                 Ok(Err(failure)) => failure,
                 Err(_) => HealthCheckFailure::Timeout,
@@ -171,14 +195,16 @@ impl PathCheck {
             return PathOutcome::Fails(failure);
         }
         for backend in self.backends.iter().cycle().take(BACKEND_ATTEMPTS) {
-            if timeout(ATTEMPT_TIME, self.handshake(*backend, PathSource::Any)).await == Ok(Ok(())) {
+            if timeout(ATTEMPT_TIME, self.handshake(*backend, PathSource::Any)).await == Ok(Ok(()))
+            {
                 return PathOutcome::Fails(failure);
             }
         }
         PathOutcome::NoBackend
     }
 
-    /// Whether a considerable part of the attempts fails, as when the holder's firewall drops the packets to one of the backends.
+    /// Whether a considerable part of the attempts fails, as when the holder's firewall drops the
+    /// packets to one of the backends.
     async fn is_lossy(&self) -> bool {
         if self.backends.len() < 2 {
             return false;
@@ -207,14 +233,22 @@ impl PathCheck {
         }
     }
 
-    async fn handshake(&self, address: SocketAddr, source: PathSource) -> Result<(), HealthCheckFailure> {
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+        source: PathSource,
+    ) -> Result<(), HealthCheckFailure> {
         let socket = self.open(address, source, Type::STREAM)?;
         connection::handshake_with(TcpSocket::from_std_stream(socket.into()), address).await
     }
 
     fn open(&self, address: SocketAddr, source: PathSource, kind: Type) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
-        let hop_limit = if let PathSource::Own(_, limit) = source { limit } else { path_check::HOP_LIMIT };
+        let hop_limit = if let PathSource::Own(_, limit) = source {
+            limit
+        } else {
+            path_check::HOP_LIMIT
+        };
         match address {
             SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into())?,
             SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
@@ -222,18 +256,32 @@ impl PathCheck {
         if source != PathSource::Any || !self.backends.is_empty() {
             let ip = source.address().unwrap_or(datagrams::any_address(address));
             let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
-            let first = if let PathSource::Own(own, _) = source { own.port() } else { next_port() };
-            bind(first).or_else(|_| bind(next_port())).or_else(|_| bind(0))?;
+            let first = if let PathSource::Own(own, _) = source {
+                own.port()
+            } else {
+                next_port()
+            };
+            bind(first)
+                .or_else(|_| bind(next_port()))
+                .or_else(|_| bind(0))?;
         }
         Ok(socket)
     }
 
-    /// Whether packets to the address leave this machine. A backup need not have an address in the network of a VIP, and an old
-    /// holder would answer its own check until its guard has removed the VIP.
+    /// Whether packets to the address leave this machine. A backup need not have an address in the
+    /// network of a VIP, and an old holder would answer its own check until its guard has removed
+    /// the VIP.
     fn has_route(&self) -> bool {
-        let source = self.source.address().unwrap_or(datagrams::any_address(self.address));
+        let source = self
+            .source
+            .address()
+            .unwrap_or(datagrams::any_address(self.address));
         std::net::UdpSocket::bind((source, 0))
-            .and_then(|socket| socket.connect(self.address).and_then(|()| socket.local_addr()))
+            .and_then(|socket| {
+                socket
+                    .connect(self.address)
+                    .and_then(|()| socket.local_addr())
+            })
             .is_ok_and(|own| own.ip() != self.address.ip())
     }
 }
@@ -266,11 +314,28 @@ mod tests {
             (open, vec![closed], PathSource::Any, PathOutcome::Works),
             (closed, vec![], PathSource::Any, refused.clone()),
             (closed, vec![closed, open], PathSource::Any, refused),
-            (closed, vec![closed], PathSource::Any, PathOutcome::NoBackend),
-            (open, vec![], PathSource::Vip([192, 0, 2, 1].into()), PathOutcome::Impossible),
+            (
+                closed,
+                vec![closed],
+                PathSource::Any,
+                PathOutcome::NoBackend,
+            ),
+            (
+                open,
+                vec![],
+                PathSource::Vip([192, 0, 2, 1].into()),
+                PathOutcome::Impossible,
+            ),
         ] {
             let (delay, interval) = (Duration::ZERO, ATTEMPT_TIME);
-            let check = PathCheck { address, transport: Transport::Tcp, source, backends, delay, interval };
+            let check = PathCheck {
+                address,
+                transport: Transport::Tcp,
+                source,
+                backends,
+                delay,
+                interval,
+            };
             assert_eq!(check.run(2, false).await, expected, "{check:?}");
         }
     }
@@ -278,7 +343,8 @@ mod tests {
     #[tokio::test]
     async fn an_answer_from_the_own_machine_does_not_count() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let (address, delay, interval) = (listener.local_addr().unwrap(), Duration::ZERO, ATTEMPT_TIME);
+        let (address, delay, interval) =
+            (listener.local_addr().unwrap(), Duration::ZERO, ATTEMPT_TIME);
         let check = PathCheck {
             address,
             transport: Transport::Tcp,
@@ -292,6 +358,12 @@ mod tests {
         let mut checks = PathChecks::new();
         checks.replace([(1, check)].into(), &report);
         let first = reports.recv().await;
-        assert!(matches!(first, Some(HealthReport::Path { outcome: PathOutcome::Impossible, .. })));
+        assert!(matches!(
+            first,
+            Some(HealthReport::Path {
+                outcome: PathOutcome::Impossible,
+                ..
+            })
+        ));
     }
 }

@@ -23,7 +23,8 @@ pub(super) struct Probe<'c> {
     pub(super) drain_status: Option<u16>,
 }
 
-/// Whether this node has no source address for packets to `address`, for example because IPv6 is switched off.
+/// Whether this node has no source address for packets to `address`, for example because IPv6 is
+/// switched off.
 fn lacks_source(address: SocketAddr) -> bool {
     let socket = std::net::UdpSocket::bind((datagrams::any_address(address), 0));
     socket.is_ok_and(|socket| socket.connect(address).is_err())
@@ -34,8 +35,8 @@ impl Probe<'_> {
     pub(super) async fn run(&self) -> Outcome {
         let ip: IpAddr = self.check.address.unwrap_or(self.address.ip());
         let address = SocketAddr::new(ip, self.check.port.unwrap_or(self.address.port()));
-        // `EADDRNOTAVAIL` means that clients have used up the source ports, or that this node has no source address.
-        // Only the second is a reason to mark the backend as down.
+        // `EADDRNOTAVAIL` means that clients have used up the source ports, or that this node has
+        // no source address. Only the second is a reason to mark the backend as down.
         match self.ask(address).await {
             Err(HealthCheckFailure::Resources) if lacks_source(address) => {
                 Err(HealthCheckFailure::Unreachable)
@@ -52,7 +53,11 @@ impl Probe<'_> {
                 until(started_at + limit, connection::handshake(address)).await?;
             }
             HealthCheckKind::Udp(steps) => {
-                until(started_at + self.timeout, datagrams::exchange(address, steps, self.timeout)).await?;
+                until(
+                    started_at + self.timeout,
+                    datagrams::exchange(address, steps, self.timeout),
+                )
+                .await?;
             }
             HealthCheckKind::Talk { tls, protocol } => {
                 // In a box, because it is several times as large as the other checks.
@@ -71,7 +76,9 @@ impl Probe<'_> {
         started_at: Instant,
     ) -> Outcome {
         let host = match protocol {
-            Protocol::Http(HttpCheck { host: Some(host), .. }) => host.clone(),
+            Protocol::Http(HttpCheck {
+                host: Some(host), ..
+            }) => host.clone(),
             _ => http::host(self.host, address.port(), tls),
         };
         let session = Session {

@@ -1,4 +1,5 @@
-//! What health checks send and expect: the steps of the configuration, or the protocol of a database or mail server.
+//! What health checks send and expect: the steps of the configuration, or the protocol of a
+//! database or mail server.
 
 use std::io::Cursor;
 use std::net::Ipv4Addr;
@@ -28,16 +29,28 @@ pub(super) async fn run(
             return steps::run(steps, session, conversation).await;
         }
         Protocol::Http(check) => {
-            let steps = [&[Step::Send(http::request(check, session.host))], &check.steps[..]].concat();
+            let steps = [
+                &[Step::Send(http::request(check, session.host))],
+                &check.steps[..],
+            ]
+            .concat();
             return steps::run(&steps, session, conversation).await;
         }
         Protocol::TlsHello => tls_hello(conversation).await?,
         Protocol::Redis => redis(conversation).await?,
         Protocol::Smtp => smtp(conversation).await?,
-        Protocol::Mysql { user, login: Some(login), .. } => {
+        Protocol::Mysql {
+            user,
+            login: Some(login),
+            ..
+        } => {
             mysql_as_haproxy(conversation, user.as_deref().unwrap_or(MYSQL_USER), *login).await?;
         }
-        Protocol::Mysql { user, database, login: None } => {
+        Protocol::Mysql {
+            user,
+            database,
+            login: None,
+        } => {
             mysql(conversation, user.as_deref(), database.as_deref(), tls).await?;
         }
         Protocol::Postgres { user, database } => {
@@ -47,19 +60,44 @@ pub(super) async fn run(
     Ok(Passed::Up)
 }
 
-/// Sends the hello of SSL 3.0 (RFC 6101 section 5.6.1.2), as haproxy's `ssl-hello-chk` does. Today's servers answer with an alert.
+/// Sends the hello of SSL 3.0 (RFC 6101 section 5.6.1.2), as haproxy's `ssl-hello-chk` does.
+/// Today's servers answer with an alert.
 async fn tls_hello(conversation: &mut Conversation) -> Outcome {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
     const RECORD_HEADER: usize = 5;
-    let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as u32;
-    let suites: Vec<u8> = (0x01..=0x1b).chain(0x2f..=0x3a).flat_map(|suite| [0, suite]).collect();
+    let time = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs() as u32;
+    let suites: Vec<u8> = (0x01..=0x1b)
+        .chain(0x2f..=0x3a)
+        .flat_map(|suite| [0, suite])
+        .collect();
     // The version, 32 random bytes, no session, the cipher suites, and no compression.
-    let hello =
-        [&[3, 0], &time.to_be_bytes()[..], &[0; 28], &[0, 0, suites.len() as u8], &suites, &[1, 0]].concat();
+    let hello = [
+        &[3, 0],
+        &time.to_be_bytes()[..],
+        &[0; 28],
+        &[0, 0, suites.len() as u8],
+        &suites,
+        &[1, 0],
+    ]
+    .concat();
     let length = hello.len() as u8;
-    conversation.send(&[&[HANDSHAKE, 3, 0, 0, length + 4, 1, 0, 0, length], &hello[..]].concat()).await?;
-    match conversation.receive(|answer| answer.len() >= RECORD_HEADER).await? {
+    conversation
+        .send(
+            &[
+                &[HANDSHAKE, 3, 0, 0, length + 4, 1, 0, 0, length],
+                &hello[..],
+            ]
+            .concat(),
+        )
+        .await?;
+    match conversation
+        .receive(|answer| answer.len() >= RECORD_HEADER)
+        .await?
+    {
         [ALERT | HANDSHAKE, ..] => Ok(()),
         _ => Err(HealthCheckFailure::Tls("the answer is not TLS".into())),
     }
@@ -68,8 +106,14 @@ async fn tls_hello(conversation: &mut Conversation) -> Outcome {
 /// Sends `PING`. A server that needs a password refuses it.
 async fn redis(conversation: &mut Conversation) -> Outcome {
     conversation.send(b"*1\r\n$4\r\nPING\r\n").await?;
-    let answer = conversation.receive(|answer| answer.ends_with(b"\n")).await?;
-    if answer.starts_with(b"+PONG\r\n") { Ok(()) } else { Err(conversation.unexpected()) }
+    let answer = conversation
+        .receive(|answer| answer.ends_with(b"\n"))
+        .await?;
+    if answer.starts_with(b"+PONG\r\n") {
+        Ok(())
+    } else {
+        Err(conversation.unexpected())
+    }
 }
 
 /// Greets a mail server and leaves (RFC 5321).
@@ -85,8 +129,12 @@ async fn smtp(conversation: &mut Conversation) -> Outcome {
 async fn receive_smtp_reply(conversation: &mut Conversation) -> Outcome {
     // All lines of a reply but the last one have a hyphen after the code.
     let is_complete = |answer: &[u8]| {
-        let lines = answer.strip_suffix(b"\n").map(|lines| lines.rsplit(|byte| *byte == b'\n'));
-        lines.and_then(|mut lines| lines.next()).is_some_and(|last| last.get(3) != Some(&b'-'))
+        let lines = answer
+            .strip_suffix(b"\n")
+            .map(|lines| lines.rsplit(|byte| *byte == b'\n'));
+        lines
+            .and_then(|mut lines| lines.next())
+            .is_some_and(|last| last.get(3) != Some(&b'-'))
     };
     let answer = conversation.receive(is_complete).await?;
     if matches!(answer, [b'2', b'0'..=b'9', b'0'..=b'9', ..]) {
@@ -109,27 +157,36 @@ async fn postgres(
     if let Some(session) = tls {
         conversation.send(TLS_REQUEST).await?;
         if conversation.receive(|_| true).await? != b"S" {
-            return Err(HealthCheckFailure::Tls("the server does not offer it".into()));
+            return Err(HealthCheckFailure::Tls(
+                "the server does not offer it".into(),
+            ));
         }
         conversation.encrypt(session).await?;
     }
     let mut startup = PROTOCOL.to_be_bytes().to_vec();
-    let named = database.into_iter().flat_map(|database| ["database", database]);
+    let named = database
+        .into_iter()
+        .flat_map(|database| ["database", database]);
     for text in ["user", user].into_iter().chain(named).chain([""]) {
         startup.extend(text.as_bytes());
         startup.push(0);
     }
     let length = startup.len() as u32 + 4;
-    conversation.send(&[&length.to_be_bytes(), &startup[..]].concat()).await?;
+    conversation
+        .send(&[&length.to_be_bytes(), &startup[..]].concat())
+        .await?;
     let is_complete = |answer: &[u8]| {
-        !matches!(answer, [b'R' | b'E', ..]) || postgres_verdict(answer, database.is_some()).is_some()
+        !matches!(answer, [b'R' | b'E', ..])
+            || postgres_verdict(answer, database.is_some()).is_some()
     };
     let answer = conversation.receive(is_complete).await?;
     match postgres_verdict(answer, database.is_some()) {
         Some((b'Z', _)) => conversation.send(TERMINATE).await,
         // The fields of an error are a letter and a text each; `M` is the message.
         Some((b'E', fields)) => {
-            let message = fields.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(b"M"));
+            let message = fields
+                .split(|byte| *byte == 0)
+                .find_map(|field| field.strip_prefix(b"M"));
             Err(HealthCheckFailure::answer(message.unwrap_or(fields)))
         }
         // The server waits for a password, and accepts an end of stream in its place.
@@ -138,8 +195,8 @@ async fn postgres(
     }
 }
 
-/// The first message that decides: the server reports an error, asks for a password, or accepts the user. Only after that does
-/// it open the database and become ready.
+/// The first message that decides: the server reports an error, asks for a password, or accepts the
+/// user. Only after that does it open the database and become ready.
 fn postgres_verdict(answer: &[u8], needs_database: bool) -> Option<(u8, &[u8])> {
     const ACCEPTED: &[u8] = &[0; 4];
     let mut rest = answer;
@@ -165,7 +222,8 @@ const MYSQL_QUIT: &[u8] = &[1, 0, 0, 0, 1];
 const MYSQL_41: u32 = 0x8200;
 const MYSQL_ERROR: u8 = 0xff;
 
-/// Logs in, because the server blocks machines whose connections end after its greeting (`max_connect_errors`).
+/// Logs in, because the server blocks machines whose connections end after its greeting
+/// (`max_connect_errors`).
 ///
 /// Without a configured user, a refused login is enough: the server works.
 async fn mysql(
@@ -184,22 +242,33 @@ async fn mysql(
     let [GREETING, greeting @ ..] = receive_mysql_packet(conversation).await? else {
         return Err(mysql_failure(conversation.answer()));
     };
-    // The version ends with a zero byte. The capabilities follow the connection's id and the start of the challenge.
-    let offered = greeting.splitn(2, |byte| *byte == 0).nth(1).and_then(|rest| rest.get(13..)?.first_chunk());
-    let offers_tls = offered.is_some_and(|bytes| u32::from(u16::from_le_bytes(*bytes)) & WITH_TLS != 0);
-    let capabilities = MYSQL_41 | USUAL | database.map_or(0, |_| WITH_DATABASE) | tls.map_or(0, |_| WITH_TLS);
+    // The version ends with a zero byte. The capabilities follow the connection's id and the start
+    // of the challenge.
+    let offered = greeting
+        .splitn(2, |byte| *byte == 0)
+        .nth(1)
+        .and_then(|rest| rest.get(13..)?.first_chunk());
+    let offers_tls =
+        offered.is_some_and(|bytes| u32::from(u16::from_le_bytes(*bytes)) & WITH_TLS != 0);
+    let capabilities =
+        MYSQL_41 | USUAL | database.map_or(0, |_| WITH_DATABASE) | tls.map_or(0, |_| WITH_TLS);
     let mut login = mysql_login_start(capabilities, LARGEST_PACKET);
     let mut number = 1;
     if let Some(session) = tls {
         if !offers_tls {
-            return Err(HealthCheckFailure::Tls("the server does not offer it".into()));
+            return Err(HealthCheckFailure::Tls(
+                "the server does not offer it".into(),
+            ));
         }
         conversation.send(&mysql_frame(number, &login)).await?;
         conversation.encrypt(session).await?;
         number += 1;
     }
     // The empty text is the length of the password.
-    for text in [user.unwrap_or(MYSQL_USER), ""].into_iter().chain(database).chain(["mysql_native_password"])
+    for text in [user.unwrap_or(MYSQL_USER), ""]
+        .into_iter()
+        .chain(database)
+        .chain(["mysql_native_password"])
     {
         login.extend(text.as_bytes());
         login.push(0);
@@ -216,8 +285,13 @@ async fn mysql(
     }
 }
 
-/// Sends a login and its end without waiting for the greeting. Every packet but an error is a success.
-async fn mysql_as_haproxy(conversation: &mut Conversation, user: &str, login: MysqlLogin) -> Outcome {
+/// Sends a login and its end without waiting for the greeting. Every packet but an error is a
+/// success.
+async fn mysql_as_haproxy(
+    conversation: &mut Conversation,
+    user: &str,
+    login: MysqlLogin,
+) -> Outcome {
     let start = match login {
         MysqlLogin::None => None,
         // `HandshakeResponse320`: two bytes of capabilities, and three of the largest packet.
@@ -226,13 +300,15 @@ async fn mysql_as_haproxy(conversation: &mut Conversation, user: &str, login: My
     };
     if let Some(start) = &start {
         let login = mysql_frame(1, &[start, user.as_bytes(), &[0, 0]].concat());
-        // A server that refuses this machine has already sent the reason, and closed the connection.
+        // A server that refuses this machine has already sent the reason, and closed the
+        // connection.
         let _ = conversation.send(&[&login, MYSQL_QUIT].concat()).await;
     }
     let mut offset = 0;
     for _ in 0..=usize::from(start.is_some()) {
-        let answer =
-            &conversation.receive(|answer| mysql_packet(&answer[offset..]).is_some()).await?[offset..];
+        let answer = &conversation
+            .receive(|answer| mysql_packet(&answer[offset..]).is_some())
+            .await?[offset..];
         match mysql_packet(answer).unwrap_or_default() {
             [MYSQL_ERROR, ..] => return Err(mysql_failure(answer)),
             packet => offset += 4 + packet.len(),
@@ -244,7 +320,13 @@ async fn mysql_as_haproxy(conversation: &mut Conversation, user: &str, login: My
 /// The part of `HandshakeResponse41` before the user's name. Alone it is the request for TLS.
 fn mysql_login_start(capabilities: u32, largest_packet: u32) -> Vec<u8> {
     const UTF8: u8 = 33;
-    [&capabilities.to_le_bytes()[..], &largest_packet.to_le_bytes(), &[UTF8], &[0; 23]].concat()
+    [
+        &capabilities.to_le_bytes()[..],
+        &largest_packet.to_le_bytes(),
+        &[UTF8],
+        &[0; 23],
+    ]
+    .concat()
 }
 
 fn mysql_frame(number: u8, content: &[u8]) -> Vec<u8> {
@@ -252,14 +334,21 @@ fn mysql_frame(number: u8, content: &[u8]) -> Vec<u8> {
     [&length[..], &[number], content].concat()
 }
 
-/// Returns the content of the first packet: before it are its length in three bytes, and its number.
-async fn receive_mysql_packet(conversation: &mut Conversation) -> Result<&[u8], HealthCheckFailure> {
-    let answer = conversation.receive(|answer| mysql_packet(answer).is_some()).await?;
+/// Returns the content of the first packet: before it are its length in three bytes, and its
+/// number.
+async fn receive_mysql_packet(
+    conversation: &mut Conversation,
+) -> Result<&[u8], HealthCheckFailure> {
+    let answer = conversation
+        .receive(|answer| mysql_packet(answer).is_some())
+        .await?;
     Ok(mysql_packet(answer).unwrap_or_default())
 }
 
 fn mysql_packet(answer: &[u8]) -> Option<&[u8]> {
-    let [low, middle, high, _, content @ ..] = answer else { return None };
+    let [low, middle, high, _, content @ ..] = answer else {
+        return None;
+    };
     content.get(..u32::from_le_bytes([*low, *middle, *high, 0]) as usize)
 }
 
@@ -276,8 +365,10 @@ fn mysql_failure(answer: &[u8]) -> HealthCheckFailure {
 /// The fuzzing target: reads the bytes as the answer of a server in each protocol, and of an agent.
 pub fn fuzz(answer: &[u8]) {
     Agent::default().apply(&String::from_utf8_lossy(answer));
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("a runtime starts");
     let check = &HealthCheck::default();
     let session = Session {
         check,
@@ -292,12 +383,24 @@ pub fn fuzz(answer: &[u8]) {
         Protocol::TlsHello,
         Protocol::Redis,
         Protocol::Smtp,
-        Protocol::Mysql { user: None, database: None, login: None },
-        Protocol::Mysql { user: None, database: None, login: Some(MysqlLogin::Post41) },
-        Protocol::Postgres { user: "user".into(), database: Some("database".into()) },
+        Protocol::Mysql {
+            user: None,
+            database: None,
+            login: None,
+        },
+        Protocol::Mysql {
+            user: None,
+            database: None,
+            login: Some(MysqlLogin::Post41),
+        },
+        Protocol::Postgres {
+            user: "user".into(),
+            database: Some("database".into()),
+        },
     ] {
         let stream = tokio::io::join(Cursor::new(answer.to_vec()), tokio::io::sink());
-        let mut conversation = Conversation::new(Box::new(stream), Instant::now() + Duration::from_secs(1));
+        let mut conversation =
+            Conversation::new(Box::new(stream), Instant::now() + Duration::from_secs(1));
         let _ = runtime
             .block_on(run(&protocol, false, &session, &mut conversation))
             .map_err(|failure| failure.to_string());

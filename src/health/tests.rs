@@ -46,26 +46,36 @@ fn listener() -> (TcpListener, Endpoint) {
 /// A port that no other program can use, without a listener.
 fn closed_port() -> (Socket, SocketAddr) {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    socket
+        .bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())
+        .unwrap();
     let address = socket.local_addr().unwrap().as_socket().unwrap();
     (socket, address)
 }
 
 impl HealthChecks {
     fn replace_targets(&self, backends: Vec<Target>) {
-        self.order(Order::Replace { backends, commands: Vec::new() });
+        self.order(Order::Replace {
+            backends,
+            commands: Vec::new(),
+        });
     }
 }
 
 fn start(targets: Vec<Target>) -> (HealthChecks, Receiver<HealthReport>) {
     let (sender, reports) = mpsc::channel(1000);
-    let health = HealthChecks::start(Arc::new(move |report| drop(sender.try_send(report)))).unwrap();
+    let health =
+        HealthChecks::start(Arc::new(move |report| drop(sender.try_send(report)))).unwrap();
     health.replace_targets(targets);
     (health, reports)
 }
 
 async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
-    match timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap() {
+    match timeout(Duration::from_secs(20), reports.recv())
+        .await
+        .unwrap()
+        .unwrap()
+    {
         HealthReport::Backend(result) => result,
         HealthReport::Lookup(_) => Box::pin(next(reports)).await,
         other @ (HealthReport::Agent(_)
@@ -82,8 +92,10 @@ async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
 async fn all_backends_are_checked_after_the_start() {
     let (listener, open) = listener();
     let (_socket, closed) = closed_port();
-    let (_health, mut reports) =
-        start(vec![target(ONE, &open, HOUR), target(TWO, &Endpoint::Address(closed), HOUR)]);
+    let (_health, mut reports) = start(vec![
+        target(ONE, &open, HOUR),
+        target(TWO, &Endpoint::Address(closed), HOUR),
+    ]);
     let mut results = [next(&mut reports).await, next(&mut reports).await];
     results.sort_by_key(|result| result.backend);
     assert!(results[0].outcome.is_ok());
@@ -133,27 +145,49 @@ async fn a_name_without_an_address_is_a_failure() {
     let unknown = Endpoint::Name("x".repeat(300), 80);
     let (_health, mut reports) = start(vec![target(ONE, &unknown, HOUR)]);
     let result = next(&mut reports).await;
-    assert_eq!((result.address, result.outcome), (None, Err(HealthCheckFailure::Resolve)));
+    assert_eq!(
+        (result.address, result.outcome),
+        (None, Err(HealthCheckFailure::Resolve))
+    );
 }
 
 #[tokio::test]
 async fn the_addresses_of_a_name_are_reported_before_they_are_checked() {
     let (listener, open) = listener();
     let port = listener.local_addr().unwrap().port();
-    let (health, mut reports) = start(vec![target(ONE, &Endpoint::Name("localhost".into(), port), HOUR)]);
-    let Some(HealthReport::Lookup(lookup)) = timeout(Duration::from_secs(20), reports.recv()).await.unwrap()
+    let (health, mut reports) = start(vec![target(
+        ONE,
+        &Endpoint::Name("localhost".into(), port),
+        HOUR,
+    )]);
+    let Some(HealthReport::Lookup(lookup)) = timeout(Duration::from_secs(20), reports.recv())
+        .await
+        .unwrap()
     else {
         panic!("no lookup");
     };
-    assert_eq!((lookup.name, lookup.failure), (format!("localhost:{port}"), None));
+    assert_eq!(
+        (lookup.name, lookup.failure),
+        (format!("localhost:{port}"), None)
+    );
     let mut checked = Vec::new();
     for _ in &lookup.addresses {
         let result = next(&mut reports).await;
-        assert_eq!(result.outcome.is_ok(), result.address == listener.local_addr().ok());
+        assert_eq!(
+            result.outcome.is_ok(),
+            result.address == listener.local_addr().ok()
+        );
         checked.extend(result.address);
     }
     checked.sort_unstable();
-    assert_eq!(checked, lookup.addresses.iter().map(|resolved| resolved.address).collect::<Vec<_>>());
+    assert_eq!(
+        checked,
+        lookup
+            .addresses
+            .iter()
+            .map(|resolved| resolved.address)
+            .collect::<Vec<_>>()
+    );
     health.replace_targets(vec![target(ONE, &open, HOUR)]);
     assert_eq!(next(&mut reports).await.address, listener.local_addr().ok());
 }
@@ -161,14 +195,21 @@ async fn the_addresses_of_a_name_are_reported_before_they_are_checked() {
 #[tokio::test]
 async fn a_paused_backend_is_not_checked_until_it_is_resumed() {
     let ((_one, one), (_two, two)) = (listener(), listener());
-    let (health, mut reports) = start(vec![target(ONE, &one, MILLISECOND), target(TWO, &two, MILLISECOND)]);
+    let (health, mut reports) = start(vec![
+        target(ONE, &one, MILLISECOND),
+        target(TWO, &two, MILLISECOND),
+    ]);
     health.pause(ONE, true);
     health.check_now(ONE);
     // Results from before the pause can still arrive.
     let mut results_of_two_in_a_row = 0;
     while results_of_two_in_a_row < 20 {
         let paused = next(&mut reports).await.backend == ONE;
-        results_of_two_in_a_row = if paused { 0 } else { results_of_two_in_a_row + 1 };
+        results_of_two_in_a_row = if paused {
+            0
+        } else {
+            results_of_two_in_a_row + 1
+        };
     }
     health.pause(ONE, false);
     while next(&mut reports).await.backend != ONE {}
@@ -180,7 +221,9 @@ fn silent_port() -> (impl Sized, SocketAddr) {
     silent.listen(0).unwrap();
     // The kernel does not answer once the queue of connections is full.
     let mut queued = Vec::new();
-    while let Ok(client) = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(300)) {
+    while let Ok(client) =
+        std::net::TcpStream::connect_timeout(&address, Duration::from_millis(300))
+    {
         queued.push(client);
     }
     ((silent, queued), address)
@@ -192,7 +235,10 @@ async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
     let mut target = target(ONE, &Endpoint::Address(address), HOUR);
     target.check.timeout = Duration::from_millis(100);
     let (_health, mut reports) = start(vec![target]);
-    assert_eq!(next(&mut reports).await.outcome, Err(HealthCheckFailure::Timeout));
+    assert_eq!(
+        next(&mut reports).await.outcome,
+        Err(HealthCheckFailure::Timeout)
+    );
 }
 
 #[tokio::test]
@@ -200,15 +246,24 @@ async fn the_connect_and_the_answer_each_have_their_own_time() {
     const SHORT: Duration = Duration::from_millis(300);
     let outcome = async |endpoint: &Endpoint, connect_timeout, timeout| {
         let mut target = target(ONE, endpoint, HOUR);
-        target.check.kind = HealthCheckKind::Talk { tls: false, protocol: Protocol::Redis };
+        target.check.kind = HealthCheckKind::Talk {
+            tls: false,
+            protocol: Protocol::Redis,
+        };
         (target.check.connect_timeout, target.check.timeout) = (Some(connect_timeout), timeout);
         let (_health, mut reports) = start(vec![target]);
         next(&mut reports).await.outcome.map(drop)
     };
     let (_sockets, dead) = silent_port();
-    assert_eq!(outcome(&Endpoint::Address(dead), SHORT, HOUR).await, Err(HealthCheckFailure::Timeout));
+    assert_eq!(
+        outcome(&Endpoint::Address(dead), SHORT, HOUR).await,
+        Err(HealthCheckFailure::Timeout)
+    );
     let (_listener, mute) = listener();
-    assert_eq!(outcome(&mute, HOUR, SHORT).await, Err(HealthCheckFailure::Timeout));
+    assert_eq!(
+        outcome(&mute, HOUR, SHORT).await,
+        Err(HealthCheckFailure::Timeout)
+    );
     let (listener, slow) = listener();
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -227,22 +282,30 @@ async fn dropping_the_health_checks_stops_them() {
     next(&mut reports).await;
     drop(health);
     // The channel is closed when the thread has dropped the reporter.
-    while timeout(Duration::from_secs(20), reports.recv()).await.unwrap().is_some() {}
+    while timeout(Duration::from_secs(20), reports.recv())
+        .await
+        .unwrap()
+        .is_some()
+    {}
 }
 
 #[tokio::test]
 async fn replacing_the_targets_keeps_the_schedule_of_unchanged_backends() {
-    let ((_kept, kept), (_removed, removed), (_added, added)) = (listener(), listener(), listener());
+    let ((_kept, kept), (_removed, removed), (_added, added)) =
+        (listener(), listener(), listener());
     let three = BackendId(3);
-    let (health, mut reports) = start(vec![target(ONE, &kept, HOUR), target(TWO, &removed, MILLISECOND)]);
+    let (health, mut reports) = start(vec![
+        target(ONE, &kept, HOUR),
+        target(TWO, &removed, MILLISECOND),
+    ]);
     for _ in 0..5 {
         next(&mut reports).await;
     }
     health.replace_targets(vec![target(three, &added, HOUR), target(ONE, &kept, HOUR)]);
     // Results from before the change can still arrive.
     while next(&mut reports).await.backend != three {}
-    // The first one is due in an hour, and the second one was checked every millisecond: a result of either would arrive
-    // before the requested one.
+    // The first one is due in an hour, and the second one was checked every millisecond: a result
+    // of either would arrive before the requested one.
     health.check_now(ONE);
     assert_eq!(next(&mut reports).await.backend, ONE);
     assert!(reports.try_recv().is_err());

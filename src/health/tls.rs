@@ -17,14 +17,18 @@ use super::HealthCheckFailure;
 use super::connection::Stream;
 use chinthe_config::{ClientCertificate, Config, Failure, TlsOptions};
 
-/// Reads the files of all client certificates into `config`. Fails if a file is unreadable, or has no usable certificate or key.
+/// Reads the files of all client certificates into `config`. Fails if a file is unreadable, or has
+/// no usable certificate or key.
 pub fn read_client_certificates(
     config: &mut Config,
     open: impl Fn(&Path) -> io::Result<File>,
 ) -> Result<(), Failure> {
     let unusable = |path: &Path, reason: &str| {
         Failure::new(
-            format!("cannot use `{}` for a health check: {reason}", path.display()),
+            format!(
+                "cannot use `{}` for a health check: {reason}",
+                path.display()
+            ),
             "`certificate_file` needs the client's certificate first, and `key_file` its key without a password",
         )
     };
@@ -40,16 +44,29 @@ pub fn read_client_certificates(
 
 /// The error has the file and what is wrong with it.
 fn certified_key(certificate: &ClientCertificate) -> Result<CertifiedKey, (&Path, &'static str)> {
-    let ClientCertificate { files: [chain_file, key_file], contents: [chain, key] } = certificate;
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().unwrap_or_default();
+    let ClientCertificate {
+        files: [chain_file, key_file],
+        contents: [chain, key],
+    } = certificate;
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<Vec<_>, _>>()
+        .unwrap_or_default();
     if chain.is_empty() {
         return Err((chain_file, "it has no certificate"));
     }
     let key = PrivateKeyDer::from_pem_slice(key).ok();
-    let key = key.and_then(|key| TLS.crypto_provider().key_provider.load_private_key(key).ok());
-    let certified =
-        CertifiedKey::new(chain, key.ok_or((&**key_file, "it has no private key of a supported kind"))?);
-    // Other errors concern certificates that the library can't parse, but servers accept, such as those of version 1.
+    let key = key.and_then(|key| {
+        TLS.crypto_provider()
+            .key_provider
+            .load_private_key(key)
+            .ok()
+    });
+    let certified = CertifiedKey::new(
+        chain,
+        key.ok_or((&**key_file, "it has no private key of a supported kind"))?,
+    );
+    // Other errors concern certificates that the library can't parse, but servers accept, such as
+    // those of version 1.
     match certified.keys_match() {
         Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err((key_file, "the key belongs to another certificate"))
@@ -65,16 +82,29 @@ pub(super) async fn connect(
     name: ServerName<'static>,
 ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
     let mut config = TLS.clone();
-    config.alpn_protocols = options.alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    config.alpn_protocols = options
+        .alpn
+        .iter()
+        .map(|protocol| protocol.as_bytes().to_vec())
+        .collect();
     if let Some(certificate) = &options.certificate {
-        let key = certified_key(certificate).map_err(|(_, reason)| HealthCheckFailure::Tls(reason.into()))?;
+        let key = certified_key(certificate)
+            .map_err(|(_, reason)| HealthCheckFailure::Tls(reason.into()))?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
     }
-    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+    Ok(Box::new(
+        TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await?,
+    ))
 }
 
-/// A health check asks whether the backend works, not who it is: clients verify its certificate themselves.
-#[expect(deprecated, reason = "post-quantum algorithms protect secrets, and a health check has none")]
+/// A health check asks whether the backend works, not who it is: clients verify its certificate
+/// themselves.
+#[expect(
+    deprecated,
+    reason = "post-quantum algorithms protect secrets, and a health check has none"
+)]
 static TLS: LazyLock<ClientConfig> = LazyLock::new(|| {
     let provider = Arc::new(ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -83,7 +113,8 @@ static TLS: LazyLock<ClientConfig> = LazyLock::new(|| {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
         .with_no_client_auth();
-    // Sessions are stored by the server's name. A check must not continue the session of one with another certificate.
+    // Sessions are stored by the server's name. A check must not continue the session of one with
+    // another certificate.
     config.resumption = rustls::client::Resumption::disabled();
     config
 });

@@ -1,4 +1,5 @@
-//! The task of a `[[check]]`: it runs a command, asks a server, or looks at a process, an interface or a file, again and again.
+//! The task of a `[[check]]`: it runs a command, asks a server, or looks at a process, an interface
+//! or a file, again and again.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -25,13 +26,19 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
         let outcome = match check.kind.clone() {
             CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
             CheckKind::Interface(name) => Some(check_interface(name)),
-            CheckKind::Server(server) => Some(match check_server(&server, check.timeout, &mut agent).await {
-                Err(HealthCheckFailure::Resources) => Err(CommandFailure::Resources),
-                outcome => outcome.map_err(|failure| CommandFailure::Server(failure.to_string())),
-            }),
-            CheckKind::Process(name) => {
-                Some(spawn_blocking(|| check_process(name)).await.unwrap_or(Err(CommandFailure::Resources)))
-            }
+            CheckKind::Server(server) => Some(
+                match check_server(&server, check.timeout, &mut agent).await {
+                    Err(HealthCheckFailure::Resources) => Err(CommandFailure::Resources),
+                    outcome => {
+                        outcome.map_err(|failure| CommandFailure::Server(failure.to_string()))
+                    }
+                },
+            ),
+            CheckKind::Process(name) => Some(
+                spawn_blocking(|| check_process(name))
+                    .await
+                    .unwrap_or(Err(CommandFailure::Resources)),
+            ),
             // The file system may not answer. Then the latest result stays.
             CheckKind::File(path) => spawn_blocking(move || check_file(&path))
                 .await
@@ -46,10 +53,14 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
             tracing::debug!(check = check.name, %failure, "check failed");
         }
         // A file can be missing for a moment while a program replaces it.
-        let is_uncertain = has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
+        let is_uncertain =
+            has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
         has_failed = outcome.is_err();
         if !is_uncertain {
-            report(HealthReport::Command { check: check.id, outcome });
+            report(HealthReport::Command {
+                check: check.id,
+                outcome,
+            });
         }
         sleep(check.interval).await;
     }
@@ -62,34 +73,58 @@ async fn check_server(
     agent: &mut Agent,
 ) -> Result<(), HealthCheckFailure> {
     let ip = check.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-    Probe { check, address: SocketAddr::new(ip, 0), host: &ip.to_string(), timeout, drain_status: None }
-        .run()
-        .await?;
-    let Some(options) = &check.agent else { return Ok(()) };
+    Probe {
+        check,
+        address: SocketAddr::new(ip, 0),
+        host: &ip.to_string(),
+        timeout,
+        drain_status: None,
+    }
+    .run()
+    .await?;
+    let Some(options) = &check.agent else {
+        return Ok(());
+    };
     agent.apply(&agent::read_line(options, ip).await?);
-    let reason = agent.down.clone().or_else(|| (agent.advice().percent == 0).then(|| "drain".to_owned()));
+    let reason = agent
+        .down
+        .clone()
+        .or_else(|| (agent.advice().percent == 0).then(|| "drain".to_owned()));
     reason.map_or(Ok(()), |reason| Err(HealthCheckFailure::Agent(reason)))
 }
 
 /// The bytes of a process's name that the kernel stores.
 const STORED_BYTES: usize = 15;
 
-/// Compares the names that the kernel stores, as killall(1) and keepalived do. A script has the name of its file.
+/// Compares the names that the kernel stores, as killall(1) and keepalived do. A script has the
+/// name of its file.
 fn check_process(name: String) -> Result<(), CommandFailure> {
     let wanted = &name.as_bytes()[..name.len().min(STORED_BYTES)];
-    for entry in std::fs::read_dir("/proc").map_err(|_| CommandFailure::Resources)?.flatten() {
-        if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
+    for entry in std::fs::read_dir("/proc")
+        .map_err(|_| CommandFailure::Resources)?
+        .flatten()
+    {
+        if !entry
+            .file_name()
+            .as_encoded_bytes()
+            .iter()
+            .all(u8::is_ascii_digit)
+        {
             continue;
         }
         match std::fs::read(entry.path().join("comm")) {
             Ok(found) if found.strip_suffix(b"\n") == Some(wanted) => {
-                let command_line = || std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
+                let command_line =
+                    || std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
                 if name.len() <= STORED_BYTES || has_long_name(&command_line(), name.as_bytes()) {
                     return Ok(());
                 }
             }
             Err(error)
-                if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) =>
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)
+                ) =>
             {
                 return Err(CommandFailure::Resources);
             }
@@ -100,11 +135,13 @@ fn check_process(name: String) -> Result<(), CommandFailure> {
     Err(CommandFailure::NoProcess(name))
 }
 
-/// Whether a process whose stored name is the beginning of `name` has all of it. Its command line has the rest, unless the process
-/// has overwritten it; then the beginning is enough, as for killall(1).
+/// Whether a process whose stored name is the beginning of `name` has all of it. Its command line
+/// has the rest, unless the process has overwritten it; then the beginning is enough, as for
+/// killall(1).
 fn has_long_name(command_line: &[u8], name: &[u8]) -> bool {
     let stored = &name[..name.len().min(STORED_BYTES)];
-    // The interpreter and its options come before a script. A title such as `name: worker` can replace the arguments.
+    // The interpreter and its options come before a script. A title such as `name: worker` can
+    // replace the arguments.
     let words = command_line.split(|byte| matches!(byte, 0 | b' '));
     let mut files = words.filter_map(|word| word.rsplit(|byte| *byte == b'/').next());
     files
@@ -122,32 +159,51 @@ fn check_interface(name: String) -> Result<(), CommandFailure> {
         *character = byte as libc::c_char;
     }
     // SAFETY: the kernel reads the name in `request` and writes the flags into it.
-    let found = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) } == 0;
+    let found = unsafe {
+        libc::ioctl(
+            socket.as_raw_fd(),
+            libc::SIOCGIFFLAGS as _,
+            &raw mut request,
+        )
+    } == 0;
     // SAFETY: the field is a number, and it is initialized.
     let flags = i32::from(unsafe { request.ifr_ifru.ifru_flags });
-    if found && flags & libc::IFF_RUNNING != 0 { Ok(()) } else { Err(CommandFailure::LinkDown(name)) }
+    if found && flags & libc::IFF_RUNNING != 0 {
+        Ok(())
+    } else {
+        Err(CommandFailure::LinkDown(name))
+    }
 }
 
 /// `None` if the file is empty.
 fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
     let mut start = [0; 128];
     // Without `O_NONBLOCK`, a named pipe at this path would block the thread.
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-    Some(match file.and_then(|mut file| file.read(&mut start)).map(|length| start[..length].trim_ascii()) {
-        Ok([]) => return None,
-        Ok(text) => match parse_number(text) {
-            0 => Ok(()),
-            number => Err(CommandFailure::Number(number)),
+    let file = File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path);
+    Some(
+        match file
+            .and_then(|mut file| file.read(&mut start))
+            .map(|length| start[..length].trim_ascii())
+        {
+            Ok([]) => return None,
+            Ok(text) => match parse_number(text) {
+                0 => Ok(()),
+                number => Err(CommandFailure::Number(number)),
+            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(match error.raw_os_error() {
+                Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => CommandFailure::Resources,
+                _ => CommandFailure::Unreadable(error.kind()),
+            }),
         },
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(match error.raw_os_error() {
-            Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => CommandFailure::Resources,
-            _ => CommandFailure::Unreadable(error.kind()),
-        }),
-    })
+    )
 }
 
-/// The number at the start of a text, or 0. As in keepalived, it is hexadecimal after `0x` and octal after `0`.
+/// The number at the start of a text, or 0. As in keepalived, it is hexadecimal after `0x` and
+/// octal after `0`.
 fn parse_number(text: &[u8]) -> i16 {
     let (sign, rest) = match text.trim_ascii_start() {
         [b'-', rest @ ..] => (-1, rest),
@@ -158,8 +214,12 @@ fn parse_number(text: &[u8]) -> i16 {
         [b'0', rest @ ..] => (8, rest),
         rest => (10, rest),
     };
-    let digits = rest.iter().map_while(|byte| char::from(*byte).to_digit(base));
-    let number = digits.fold(0_u32, |number, digit| number.saturating_mul(base).saturating_add(digit));
+    let digits = rest
+        .iter()
+        .map_while(|byte| char::from(*byte).to_digit(base));
+    let number = digits.fold(0_u32, |number, digit| {
+        number.saturating_mul(base).saturating_add(digit)
+    });
     sign * i16::try_from(number).unwrap_or(i16::MAX)
 }
 
@@ -169,14 +229,27 @@ mod tests {
 
     #[test]
     fn a_text_that_does_not_begin_with_a_number_counts_as_0() {
-        for (text, number) in [(" -20\n", -20), ("+5 x", 5), ("", 0), ("x1", 0), ("99999999999", i16::MAX)] {
+        for (text, number) in [
+            (" -20\n", -20),
+            ("+5 x", 5),
+            ("", 0),
+            ("x1", 0),
+            ("99999999999", i16::MAX),
+        ] {
             assert_eq!(parse_number(text.as_bytes()), number, "{text}");
         }
     }
 
     #[test]
     fn a_number_can_be_hexadecimal_or_octal() {
-        for (text, number) in [("0x1", 1), ("-0XfF", -255), ("010", 8), ("08", 0), ("0x", 0), ("0", 0)] {
+        for (text, number) in [
+            ("0x1", 1),
+            ("-0XfF", -255),
+            ("010", 8),
+            ("08", 0),
+            ("0x", 0),
+            ("0", 0),
+        ] {
             assert_eq!(parse_number(text.as_bytes()), number, "{text}");
         }
     }
@@ -188,7 +261,10 @@ mod tests {
             ("/bin/sh\0./my-long-service-daemon\0", true),
             ("my-long-service-daemon: worker", true),
             ("", true),
-            ("/usr/bin/my-long-service-helper\0my-long-service-daemon\0", false),
+            (
+                "/usr/bin/my-long-service-helper\0my-long-service-daemon\0",
+                false,
+            ),
             ("my-long-service-daemon2\0", false),
         ] {
             let found = has_long_name(command_line.as_bytes(), b"my-long-service-daemon");

@@ -34,7 +34,10 @@ pub(super) fn combine(
     host: Host<'_>,
     reports: &mut [Report],
 ) -> Cluster {
-    let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
+    let mut services: Vec<Service> = nodes
+        .iter()
+        .flat_map(|node| node.services.clone())
+        .collect();
     let mut globals = Options::default();
     for (index, (more, options)) in proxies.into_iter().enumerate() {
         services.extend(more);
@@ -56,18 +59,31 @@ pub(super) fn combine(
         }
     }
     // The services that replace haproxy. Those that are not enabled yet count as soon as they are.
-    let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
+    let of_haproxy = services
+        .iter()
+        .filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
     let (vips, checks) = VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &seeds);
-    let of_keepalived = services.iter_mut().filter(|service| service.file < nodes.len());
-    for service in of_keepalived.filter(|service| needs_shared_port(service, &vips)).take(MAX_SHARED_PORTS) {
+    let of_keepalived = services
+        .iter_mut()
+        .filter(|service| service.file < nodes.len());
+    for service in of_keepalived
+        .filter(|service| needs_shared_port(service, &vips))
+        .take(MAX_SHARED_PORTS)
+    {
         service.options.set(key::SERVICE_SHARE_PORT, true);
-        let text = format!("{}: has `share_port`, because a real server may be a node", service.origin);
+        let text = format!(
+            "{}: has `share_port`, because a real server may be a node",
+            service.origin
+        );
         reports[service.file].note(service.line, text);
     }
     // Nodes can have several addresses, so each VIP counts its own.
     let lacks_a_node = |vip: &Vip| {
-        let addresses = vip.instances.iter().flat_map(|(_, node)| node.peers.iter().chain(&node.source));
+        let addresses = vip
+            .instances
+            .iter()
+            .flat_map(|(_, node)| node.peers.iter().chain(&node.source));
         vip.instances.len() < addresses.collect::<HashSet<_>>().len().max(2)
     };
     if vips.iter().any(lacks_a_node) {
@@ -76,42 +92,80 @@ pub(super) fn combine(
         );
         reports[0].add(0, Severity::Decide, text);
     }
-    let is_ipv4 =
-        vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
+    let is_ipv4 = vips
+        .first()
+        .and_then(|vip| vip.addresses.first())
+        .is_some_and(|first| !first.contains(':'));
     if seeds.is_empty() && is_ipv4 {
         let text = "no node's address is known: nodes in the VIP's subnet find each other by multicast; add them to `seeds`, so that a missing one is reported";
         reports[0].for_operator(0, text);
     } else if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
-        let severity = if vips.is_empty() { Severity::ToDo } else { Severity::LeftOut };
-        reports[0].add(0, severity, "no node's address is known: add the nodes to `seeds`");
+        let severity = if vips.is_empty() {
+            Severity::ToDo
+        } else {
+            Severity::LeftOut
+        };
+        reports[0].add(
+            0,
+            severity,
+            "no node's address is known: add the nodes to `seeds`",
+        );
     }
     let mut members: Vec<(String, IpAddr)> = Vec::new();
     for (index, (name, address)) in names.into_iter().zip(addresses).enumerate() {
         let Some(address) = address else { continue };
         if let Some((other, _)) = members.iter().find(|(_, known)| *known == address) {
-            let text = format!("node {name}: not in `cluster.nodes`, because node {other} has its address");
+            let text = format!(
+                "node {name}: not in `cluster.nodes`, because node {other} has its address"
+            );
             reports[index].left_out(0, text);
         } else {
             members.push((name, address));
         }
     }
-    Cluster { name: cluster_name(&services), seeds, nodes: members, globals, checks, vips, services }
+    Cluster {
+        name: cluster_name(&services),
+        seeds,
+        nodes: members,
+        globals,
+        checks,
+        vips,
+        services,
+    }
 }
 
-/// The name of the only service, unless that names a role: "cluster master" reads like the state of a node.
+/// The name of the only service, unless that names a role: "cluster master" reads like the state of
+/// a node.
 fn cluster_name(services: &[Service]) -> String {
-    let is_role = |word: &str| contains("master* primary leader slave* replica* standby* backup*", word);
+    let is_role = |word: &str| {
+        contains(
+            "master* primary leader slave* replica* standby* backup*",
+            word,
+        )
+    };
     match services {
-        [only] if !only.name.to_ascii_lowercase().split(['-', '_', '.']).any(is_role) => only.name.clone(),
+        [only]
+            if !only
+                .name
+                .to_ascii_lowercase()
+                .split(['-', '_', '.'])
+                .any(is_role) =>
+        {
+            only.name.clone()
+        }
         _ => "chinthe".to_owned(),
     }
 }
 
-/// Whether a real server has the port of its virtual server at a VIP. IPVS needs no socket, so that server can
-/// run on a node, and the files needn't show it.
+/// Whether a real server has the port of its virtual server at a VIP. IPVS needs no socket, so that
+/// server can run on a node, and the files needn't show it.
 fn needs_shared_port(service: &Service, vips: &[Vip]) -> bool {
     let listen = service.listen[0].address;
-    let servers: Vec<SocketAddr> = service.backends.iter().filter_map(Backend::socket_address).collect();
+    let servers: Vec<SocketAddr> = service
+        .backends
+        .iter()
+        .filter_map(Backend::socket_address)
+        .collect();
     let mut addresses = vips.iter().flat_map(|vip| &vip.addresses);
     addresses.any(|address| without_prefix(address).parse() == Ok(listen.ip()))
         && servers.iter().any(|server| server.port() == listen.port())
@@ -119,28 +173,42 @@ fn needs_shared_port(service: &Service, vips: &[Vip]) -> bool {
 }
 
 fn peers(nodes: &[Node]) -> impl Iterator<Item = IpAddr> {
-    nodes.iter().flat_map(|node| &node.instances).flat_map(|instance| &instance.peers).copied()
+    nodes
+        .iter()
+        .flat_map(|node| &node.instances)
+        .flat_map(|instance| &instance.peers)
+        .copied()
 }
 
 pub(super) fn file_name(path: &str) -> &str {
-    Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path)
+    Path::new(path)
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or(path)
 }
 
 /// keepalived's example has this `router_id`, and so have many nodes.
 const EXAMPLE_ID: &str = "LVS_DEVEL";
 
-/// Names each node after its `router_id` or file. A single node without either has the `hostname` of this machine. If two
-/// nodes had the same name, all are named after their files, their directories, or numbered.
+/// Names each node after its `router_id` or file. A single node without either has the `hostname`
+/// of this machine. If two nodes had the same name, all are named after their files, their
+/// directories, or numbered.
 fn node_names(
     nodes: &[Node],
     addresses: &[Option<IpAddr>],
     hostname: &str,
     reports: &mut [Report],
 ) -> Vec<String> {
-    let paths = || reports[..nodes.len()].iter().map(|report| report.locate(0).0);
+    let paths = || {
+        reports[..nodes.len()]
+            .iter()
+            .map(|report| report.locate(0).0)
+    };
     let by_file: Vec<String> = paths().map(name_from_file).collect();
     let by_folder: Vec<String> = paths().filter_map(name_from_folder).collect();
-    let by_number: Vec<String> = (1..=nodes.len()).map(|number| format!("node{number}")).collect();
+    let by_number: Vec<String> = (1..=nodes.len())
+        .map(|number| format!("node{number}"))
+        .collect();
     let mut wanted = by_file.clone();
     for (name, node) in wanted.iter_mut().zip(nodes) {
         if let Some((id, _)) = node.router_id.as_ref().filter(|(id, _)| id != EXAMPLE_ID) {
@@ -149,7 +217,8 @@ fn node_names(
             hostname.clone_into(name);
         }
     }
-    let is_distinct = |names: &Vec<String>| names.iter().collect::<HashSet<_>>().len() == nodes.len();
+    let is_distinct =
+        |names: &Vec<String>| names.iter().collect::<HashSet<_>>().len() == nodes.len();
     let candidates = [wanted, by_file, by_folder, by_number];
     let names = candidates.into_iter().find(is_distinct).unwrap_or_default();
     for (index, (name, address)) in names.iter().zip(addresses).enumerate() {
@@ -158,7 +227,8 @@ fn node_names(
         }
         let line = nodes[index].router_id.as_ref().map_or(0, |(_, line)| *line);
         if let Some(address) = address {
-            let text = format!("this node is called `{name}`, on the machine with the address {address}");
+            let text =
+                format!("this node is called `{name}`, on the machine with the address {address}");
             reports[index].note(line, text);
         } else {
             let text = format!(
@@ -184,15 +254,19 @@ fn name_from_folder(path: &str) -> Option<String> {
 
 /// The address of each node, where it is known.
 ///
-/// If exactly one node has no address of its own, and the other nodes list exactly one peer besides the known addresses, that
-/// peer is the node.
+/// If exactly one node has no address of its own, and the other nodes list exactly one peer besides
+/// the known addresses, that peer is the node.
 fn node_addresses(nodes: &[Node]) -> Vec<Option<IpAddr>> {
-    let mut addresses: Vec<Option<IpAddr>> =
-        nodes.iter().map(|node| node.instances.iter().find_map(|instance| instance.source)).collect();
+    let mut addresses: Vec<Option<IpAddr>> = nodes
+        .iter()
+        .map(|node| node.instances.iter().find_map(|instance| instance.source))
+        .collect();
     let mut unknown = (0..nodes.len()).filter(|index| addresses[*index].is_none());
     if let (Some(index), None) = (unknown.next(), unknown.next()) {
         let others = peers(&nodes[..index]).chain(peers(&nodes[index + 1..]));
-        let unnamed: HashSet<IpAddr> = others.filter(|peer| !addresses.contains(&Some(*peer))).collect();
+        let unnamed: HashSet<IpAddr> = others
+            .filter(|peer| !addresses.contains(&Some(*peer)))
+            .collect();
         if unnamed.len() == 1 {
             addresses[index] = unnamed.into_iter().next();
         }

@@ -1,4 +1,5 @@
-//! The machine on which the import runs. Its variables and scripts show what the imported files mean.
+//! The machine on which the import runs. Its variables and scripts show what the imported files
+//! mean.
 
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
@@ -37,22 +38,33 @@ pub struct HostFile {
 impl<'n> Host<'n> {
     /// This machine, with the environment of this process.
     pub fn this(name: &'n str) -> Self {
-        Self { name, variable: |name| std::env::var(name).ok(), file: read_file }
+        Self {
+            name,
+            variable: |name| std::env::var(name).ok(),
+            file: read_file,
+        }
     }
 }
 
 /// A machine with this name, without variables and files.
 impl<'n> From<&'n str> for Host<'n> {
     fn from(name: &'n str) -> Self {
-        Self { name, variable: |_| None, file: |_| None }
+        Self {
+            name,
+            variable: |_| None,
+            file: |_| None,
+        }
     }
 }
 
 fn read_file(path: &str) -> Option<HostFile> {
-    let metadata = std::fs::metadata(path).ok().filter(|file| file.is_file() && path.starts_with('/'))?;
+    let metadata = std::fs::metadata(path)
+        .ok()
+        .filter(|file| file.is_file() && path.starts_with('/'))?;
     let mut start = Vec::new();
     // The permissions are known even if the file is unreadable.
-    let read = std::fs::File::open(path).and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
     let is_script = start.starts_with(b"#!");
     // The interpreter has to read a script.
     let needed = if is_script { 0o005 } else { 0o001 };
@@ -66,63 +78,90 @@ fn read_file(path: &str) -> Option<HostFile> {
         is_public: mode & needed == needed,
         is_secret: mode & 0o004 == 0,
         flaw,
-        script: if is_script { String::from_utf8_lossy(&start).into_owned() } else { String::new() },
+        script: if is_script {
+            String::from_utf8_lossy(&start).into_owned()
+        } else {
+            String::new()
+        },
     })
 }
 
 /// Whether every user can replace the file, or a directory above it. The sticky bit prevents that.
 fn is_in_writable_folder(file: &Path) -> bool {
-    let is_writable =
-        |folder: &Path| folder.metadata().is_ok_and(|folder| folder.permissions().mode() & 0o1002 == 0o002);
-    file.canonicalize().is_ok_and(|file| file.ancestors().skip(1).any(is_writable))
+    let is_writable = |folder: &Path| {
+        folder
+            .metadata()
+            .is_ok_and(|folder| folder.permissions().mode() & 0o1002 == 0o002)
+    };
+    file.canonicalize()
+        .is_ok_and(|file| file.ancestors().skip(1).any(is_writable))
 }
 
 /// Why chinthe would refuse to run a command, as far as this machine shows it.
 pub(super) fn flaw(command: &[String], host: Host<'_>) -> Option<&'static str> {
     command.iter().enumerate().find_map(|(index, word)| {
         // Of the arguments, only scripts count.
-        (host.file)(word).filter(|file| index == 0 || !file.script.is_empty())?.flaw
+        (host.file)(word)
+            .filter(|file| index == 0 || !file.script.is_empty())?
+            .flaw
     })
 }
 
 /// The words of a command and the lines of the scripts that it names, without comments.
 pub(super) fn code_of(command: &[String], host: Host<'_>) -> String {
     let words = command.iter().flat_map(|word| word.split_whitespace());
-    let scripts: Vec<String> = words.filter_map(host.file).map(|file| file.script).collect();
-    let lines =
-        scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
+    let scripts: Vec<String> = words
+        .filter_map(host.file)
+        .map(|file| file.script)
+        .collect();
+    let lines = scripts
+        .iter()
+        .flat_map(|script| script.lines())
+        .filter(|line| !line.trim_start().starts_with('#'));
     lines.fold(command.join(" "), |code, line| code + "\n" + line)
 }
 
-/// Whether a command shows that it needs root: by the permissions of its program, by the programs that it runs,
-/// or by the files that it writes.
+/// Whether a command shows that it needs root: by the permissions of its program, by the programs
+/// that it runs, or by the files that it writes.
 pub(super) fn needs_root(command: &[String], host: Host<'_>) -> bool {
-    let is_private =
-        command.first().and_then(|program| (host.file)(program)).is_some_and(|file| !file.is_public);
-    let has =
-        |words: &[&str], wanted: &str| words.iter().any(|word| wanted.split(' ').any(|one| one == *word));
+    let is_private = command
+        .first()
+        .and_then(|program| (host.file)(program))
+        .is_some_and(|file| !file.is_public);
+    let has = |words: &[&str], wanted: &str| {
+        words
+            .iter()
+            .any(|word| wanted.split(' ').any(|one| one == *word))
+    };
     is_private
-        || code_of(command, host).replace(['"', '\''], "").split(['\n', ';', '|', '&', '(', '`']).any(
-            |statement| {
+        || code_of(command, host)
+            .replace(['"', '\''], "")
+            .split(['\n', ';', '|', '&', '(', '`'])
+            .any(|statement| {
                 let words: Vec<&str> = statement
                     .split_whitespace()
                     .map(|word| word.rsplit('/').next().unwrap_or(word))
                     .collect();
-                let is_service = has(&words, "systemctl service") || statement.contains("/etc/init.d/");
+                let is_service =
+                    has(&words, "systemctl service") || statement.contains("/etc/init.d/");
                 // The name of a log is often in a variable.
                 let is_write = statement.contains("=/var/log/")
-                    || [">", "> ", "tee ", "tee -a ", "touch "].iter().any(|operator| {
-                        let mut targets = statement.split(operator).skip(1);
-                        targets.any(|target| {
-                            ["/var/log/", "/var/lib/", "/var/run/", "/run/", "/etc/"]
-                                .iter()
-                                .any(|directory| target.starts_with(directory))
-                        })
-                    });
+                    || [">", "> ", "tee ", "tee -a ", "touch "]
+                        .iter()
+                        .any(|operator| {
+                            let mut targets = statement.split(operator).skip(1);
+                            targets.any(|target| {
+                                ["/var/log/", "/var/lib/", "/var/run/", "/run/", "/etc/"]
+                                    .iter()
+                                    .any(|directory| target.starts_with(directory))
+                            })
+                        });
                 is_write
-                    || has(&words, "sudo su runuser iptables nft conntrackd killall pkill docker")
+                    || has(
+                        &words,
+                        "sudo su runuser iptables nft conntrackd killall pkill docker",
+                    )
                     || is_service && has(&words, "start stop restart reload")
                     || has(&words, "ip") && has(&words, "add del delete replace set flush")
-            },
-        )
+            })
 }

@@ -1,5 +1,5 @@
-//! Converts keepalived.conf and haproxy.cfg of one or several nodes into one chinthe configuration, and reports every
-//! line that is not carried over.
+//! Converts keepalived.conf and haproxy.cfg of one or several nodes into one chinthe configuration,
+//! and reports every line that is not carried over.
 //!
 //! ```text
 //!   keepalived.conf ──▶ keepalived ──▶ nodes ─────┐
@@ -7,8 +7,8 @@
 //!   haproxy.cfg ──────▶ haproxy ─────▶ services ──┘
 //! ```
 //!
-//! To convert a keyword of haproxy.cfg, give it a row in `haproxy/keywords.rs`. A line that protects something and can't be
-//! converted disables its service ([`Severity::Decide`]).
+//! To convert a keyword of haproxy.cfg, give it a row in `haproxy/keywords.rs`. A line that
+//! protects something and can't be converted disables its service ([`Severity::Decide`]).
 
 mod cluster;
 mod haproxy;
@@ -45,7 +45,9 @@ pub struct Imported {
 impl Imported {
     /// Whether everything that had an effect was carried over.
     pub fn is_complete(&self) -> bool {
-        self.report.iter().all(|line| line.severity < Severity::LeftOut)
+        self.report
+            .iter()
+            .all(|line| line.severity < Severity::LeftOut)
     }
 }
 
@@ -61,20 +63,24 @@ pub struct ImportError {
 
 impl From<Failure> for ImportError {
     fn from(failure: Failure) -> Self {
-        Self { failure, report: Vec::new() }
+        Self {
+            failure,
+            report: Vec::new(),
+        }
     }
 }
 
-/// The keywords of health checks that are carried over: those of keepalived.conf, and those of haproxy.cfg. Each is a row of
-/// words that one line has in this order, such as `tcp-check expect rstring`.
+/// The keywords of health checks that are carried over: those of keepalived.conf, and those of
+/// haproxy.cfg. Each is a row of words that one line has in this order, such as
+/// `tcp-check expect rstring`.
 pub fn check_keywords() -> [Vec<String>; 2] {
     [keepalived::check_keywords(), haproxy::check_keywords()]
 }
 
 /// Converts the files of one or several nodes. Each file is a name and its text.
 ///
-/// Each file of keepalived is that of one node. Those of haproxy are one configuration, as with `haproxy -f`,
-/// until a proxy occurs again: that begins the configuration of another node.
+/// Each file of keepalived is that of one node. Those of haproxy are one configuration, as with
+/// `haproxy -f`, until a proxy occurs again: that begins the configuration of another node.
 pub fn import<'n>(
     keepalived: &[(String, String)],
     haproxy: &[(String, String)],
@@ -86,8 +92,10 @@ pub fn import<'n>(
     }
     let files = || keepalived.iter().chain(haproxy);
     if let Some((file, text)) = files().find(|(_, text)| text.len() > LARGEST_FILE) {
-        let message =
-            format!("{file} is too large: {} bytes, at most {LARGEST_FILE} are allowed", text.len());
+        let message = format!(
+            "{file} is too large: {} bytes, at most {LARGEST_FILE} are allowed",
+            text.len()
+        );
         return Err(Failure::new(message, NAME_FILES).into());
     }
     if let Some(failure) = files().find_map(|(file, text)| find_placeholder(file, text)) {
@@ -102,23 +110,34 @@ pub fn import<'n>(
     for (files, repeated) in haproxy::split_by_node(haproxy) {
         let mut report = Report::new(reports.len(), files);
         if let Some(section) = repeated {
-            let text = format!("read as the configuration of another node, because `{section}` occurs again");
+            let text = format!(
+                "read as the configuration of another node, because `{section}` occurs again"
+            );
             report.for_operator(0, text);
         }
         proxies.push(haproxy::read(files, host, &mut report));
         reports.push(report);
     }
     let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
-    let report = reports.iter().flat_map(|report| &report.lines).cloned().collect();
+    let report = reports
+        .iter()
+        .flat_map(|report| &report.lines)
+        .cloned()
+        .collect();
     if cluster.vips.is_empty() && cluster.services.is_empty() {
-        let message =
-            "nothing to import: the files contain neither a virtual IP nor a TCP service with a backend";
-        return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });
+        let message = "nothing to import: the files contain neither a virtual IP nor a TCP service with a backend";
+        return Err(ImportError {
+            failure: Failure::new(message, NAME_FILES),
+            report,
+        });
     }
     let toml = toml_text::write(&cluster, &reports);
     if let Err(problems) = config::parse(&toml, "the result") {
         let message = format!("the files do not make a valid configuration:\n{problems}");
-        return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });
+        return Err(ImportError {
+            failure: Failure::new(message, NAME_FILES),
+            report,
+        });
     }
     Ok(Imported { toml, report })
 }

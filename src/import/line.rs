@@ -3,11 +3,12 @@
 use super::report::{Report, Severity, contains};
 use super::words::{Word, quote};
 
-/// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A keyword that ends in
-/// `*` stands for all keywords that start so.
+/// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A
+/// keyword that ends in `*` stands for all keywords that start so.
 pub(super) type Unconverted = [(Severity, &'static str, &'static str)];
 
-/// A keyword with its arguments. In keepalived.conf a brace ends it, too, so several can have the same number.
+/// A keyword with its arguments. In keepalived.conf a brace ends it, too, so several can have the
+/// same number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Line {
     /// Starts at 1.
@@ -55,7 +56,9 @@ impl Line {
 
     /// Explains why the line is not converted. `table` has the explanation for its keyword.
     pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut Report) {
-        let row = table.iter().find(|(_, _, keywords)| contains(keywords, self.keyword()));
+        let row = table
+            .iter()
+            .find(|(_, _, keywords)| contains(keywords, self.keyword()));
         let (severity, reason, _) = row.unwrap_or(&(Severity::LeftOut, "unknown keyword", ""));
         self.remark(*severity, reason, report);
     }

@@ -14,7 +14,8 @@ use super::toml_text::{list, options_text, quoted};
 pub(super) struct Options(BTreeMap<&'static str, String>);
 
 impl Options {
-    /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its previous one.
+    /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its
+    /// previous one.
     pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: impl Display) -> bool {
         let (setting, value) = (key.into(), value.to_string());
         let is_valid = config::accepts(setting, &value);
@@ -28,7 +29,11 @@ impl Options {
         self.set(key, quoted(text))
     }
 
-    pub(super) fn set_duration(&mut self, key: impl Into<&'static Setting>, duration: Duration) -> bool {
+    pub(super) fn set_duration(
+        &mut self,
+        key: impl Into<&'static Setting>,
+        duration: Duration,
+    ) -> bool {
         self.set_text(key, &duration_text(duration))
     }
 
@@ -37,14 +42,20 @@ impl Options {
         match steps {
             [] => true,
             [step] => self.set(key::SERVICE_CHECK_STEPS, format!("[{step}]")),
-            _ => self.set(key::SERVICE_CHECK_STEPS, format!("[\n    {},\n]", steps.join(",\n    "))),
+            _ => self.set(
+                key::SERVICE_CHECK_STEPS,
+                format!("[\n    {},\n]", steps.join(",\n    ")),
+            ),
         }
     }
 
     /// Adds texts to the end of a list. Returns whether chinthe accepts the result.
     pub(super) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
         let (setting, added) = (key.into(), list(texts));
-        let known = self.get(setting).and_then(|known| known.strip_suffix(']')).filter(|known| *known != "[");
+        let known = self
+            .get(setting)
+            .and_then(|known| known.strip_suffix(']'))
+            .filter(|known| *known != "[");
         let all = known.map_or(added.clone(), |known| format!("{known}, {}", &added[1..]));
         self.set(setting, all)
     }
@@ -59,8 +70,7 @@ impl Options {
 
     /// Whether the options of `service.check` fit together.
     pub(super) fn is_valid_check(&self) -> bool {
-        let service =
-            "[cluster]\nname = \"x\"\nseeds = []\n[[service]]\nname = \"x\"\nlisten = [\"0.0.0.0:80\"]\n";
+        let service = "[cluster]\nname = \"x\"\nseeds = []\n[[service]]\nname = \"x\"\nlisten = [\"0.0.0.0:80\"]\n";
         let check = self.clone().take(key::SERVICE_CHECK);
         config::parse(&format!("{service}{}", options_text("service", &check)), "").is_ok()
     }
@@ -68,22 +78,29 @@ impl Options {
     /// Removes and returns the options in a table.
     pub(super) fn take(&mut self, table: impl Into<&'static Setting>) -> Self {
         let path = table.into().path;
-        let is_below = |option: &str| option.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'));
-        let (below, others) =
-            std::mem::take(&mut self.0).into_iter().partition(|(option, _)| is_below(option));
+        let is_below = |option: &str| {
+            option
+                .strip_prefix(path)
+                .is_some_and(|rest| rest.starts_with('.'))
+        };
+        let (below, others) = std::mem::take(&mut self.0)
+            .into_iter()
+            .partition(|(option, _)| is_below(option));
         self.0 = others;
         Self(below)
     }
 
     /// The options that `other` has with the same values.
     pub(super) fn common(mut self, other: &Self) -> Self {
-        self.0.retain(|path, value| other.0.get(path) == Some(value));
+        self.0
+            .retain(|path, value| other.0.get(path) == Some(value));
         self
     }
 
     /// The options that `other` doesn't have with the same values.
     pub(super) fn without(mut self, other: &Self) -> Self {
-        self.0.retain(|path, value| other.0.get(path) != Some(value));
+        self.0
+            .retain(|path, value| other.0.get(path) != Some(value));
         self
     }
 

@@ -1,4 +1,5 @@
-//! Converts texts and regular expressions of haproxy and keepalived into those of chinthe. Both programs use PCRE on bytes.
+//! Converts texts and regular expressions of haproxy and keepalived into those of chinthe. Both
+//! programs use PCRE on bytes.
 
 use std::fmt::Write as _;
 
@@ -12,12 +13,16 @@ const BYTES: &str = "(?-u)";
 /// An expression that matches exactly `text`.
 pub(super) fn literal(text: &str) -> String {
     let escape = |c: char| {
-        raw_byte(c).map_or_else(|| Pattern::escape(&c.to_string()), |byte| format!(r"(?-u:\x{byte:02x})"))
+        raw_byte(c).map_or_else(
+            || Pattern::escape(&c.to_string()),
+            |byte| format!(r"(?-u:\x{byte:02x})"),
+        )
     };
     text.chars().map(escape).collect()
 }
 
-/// Converts an expression into chinthe's syntax. `None` if that is impossible, as for back references.
+/// Converts an expression into chinthe's syntax. `None` if that is impossible, as for back
+/// references.
 pub(super) fn from_pcre(text: &str) -> Option<String> {
     let (mut out, mut rest) = (String::new(), text);
     let (mut is_in_class, mut needs_bytes) = (false, false);
@@ -42,7 +47,10 @@ pub(super) fn from_pcre(text: &str) -> Option<String> {
             '[' | '&' | '~' if is_in_class => out.extend(['\\', c]),
             '[' => {
                 // A bracket at the start of a class is an ordinary character.
-                let start = ["^]", "]"].into_iter().find(|start| rest.starts_with(start)).unwrap_or_default();
+                let start = ["^]", "]"]
+                    .into_iter()
+                    .find(|start| rest.starts_with(start))
+                    .unwrap_or_default();
                 write!(out, "[{start}").ok()?;
                 (rest, is_in_class) = (&rest[start.len()..], true);
             }
@@ -59,7 +67,11 @@ pub(super) fn from_pcre(text: &str) -> Option<String> {
             },
         }
     }
-    let out = if needs_bytes { format!("{BYTES}{out}") } else { out };
+    let out = if needs_bytes {
+        format!("{BYTES}{out}")
+    } else {
+        out
+    };
     Pattern::new(&out).is_ok().then_some(out)
 }
 
@@ -72,7 +84,8 @@ fn take_char(text: &mut &str) -> Option<char> {
 /// Whether the text after an opening brace is like `2}` or `2,5}`.
 fn is_repetition(text: &str) -> bool {
     let inner = text.split_once('}').map_or("", |(inner, _)| inner);
-    inner.starts_with(|c: char| c.is_ascii_digit()) && inner.chars().all(|c| c.is_ascii_digit() || c == ',')
+    inner.starts_with(|c: char| c.is_ascii_digit())
+        && inner.chars().all(|c| c.is_ascii_digit() || c == ',')
 }
 
 #[cfg(test)]
@@ -88,7 +101,12 @@ mod tests {
             (r"\<b\>", b"<b>"),
             ("^[[:alpha:][]+[]&&]$", b"a[&"),
         ] {
-            assert!(Pattern::new(&from_pcre(pcre).unwrap()).unwrap().is_match(text), "{pcre}");
+            assert!(
+                Pattern::new(&from_pcre(pcre).unwrap())
+                    .unwrap()
+                    .is_match(text),
+                "{pcre}"
+            );
         }
         assert_eq!(from_pcre(r"(a)\1"), None);
     }

@@ -18,7 +18,12 @@ pub struct ReportLine {
 
 impl fmt::Display for ReportLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, severity, text } = self;
+        let Self {
+            file,
+            line,
+            severity,
+            text,
+        } = self;
         match line {
             0 => write!(f, "{severity}: {file}: {text}"),
             _ => write!(f, "{severity}: {file}:{line}: {text}"),
@@ -34,19 +39,20 @@ pub enum Severity {
     Note,
     /// The line contained a mistake, which the new configuration does not have.
     Repaired,
-    /// The new configuration is complete, but the operator has to do or verify something outside of it.
+    /// The new configuration is complete, but the operator has to do or verify something outside of
+    /// it.
     #[strum(to_string = "to do")]
     ToDo,
     /// The line had an effect and was not carried over.
     #[strum(to_string = "left out")]
     LeftOut,
-    /// The files don't show what is right, so the operator has to decide. If the line protected a service, that
-    /// service is written with `enabled = false`.
+    /// The files don't show what is right, so the operator has to decide. If the line protected a
+    /// service, that service is written with `enabled = false`.
     Decide,
 }
 
-/// Collects the remarks on one keepalived.conf, or on the files of one haproxy. Line numbers continue from
-/// one file to the next.
+/// Collects the remarks on one keepalived.conf, or on the files of one haproxy. Line numbers
+/// continue from one file to the next.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     /// The position of this report among all reports.
@@ -65,12 +71,21 @@ impl Report {
             paths.push((path.clone(), before));
             before += text.lines().count();
         }
-        Self { file, paths, lines: BTreeSet::new() }
+        Self {
+            file,
+            paths,
+            lines: BTreeSet::new(),
+        }
     }
 
-    /// The path of the file that has `line`, and the line's number in that file. 0 is the first file.
+    /// The path of the file that has `line`, and the line's number in that file. 0 is the first
+    /// file.
     pub(super) fn locate(&self, line: usize) -> (&str, usize) {
-        let file = self.paths.iter().rfind(|(_, before)| *before < line).or(self.paths.first());
+        let file = self
+            .paths
+            .iter()
+            .rfind(|(_, before)| *before < line)
+            .or(self.paths.first());
         file.map_or(("", line), |(path, before)| (path, line - before))
     }
 
@@ -78,7 +93,12 @@ impl Report {
         // Control characters of an imported file must not reach the terminal.
         let text = text.into().replace(char::is_control, "\u{fffd}");
         let (file, line) = self.locate(line);
-        self.lines.insert(ReportLine { file: file.to_owned(), line, severity, text });
+        self.lines.insert(ReportLine {
+            file: file.to_owned(),
+            line,
+            severity,
+            text,
+        });
     }
 
     pub(super) fn repaired(&mut self, line: usize, text: impl Into<String>) {
@@ -98,11 +118,13 @@ impl Report {
     }
 }
 
-/// Whether `keyword` is one of the `keywords`, which are separated by spaces. `vrrp_garp_*` stands for all keywords that
-/// start with `vrrp_garp_`.
+/// Whether `keyword` is one of the `keywords`, which are separated by spaces. `vrrp_garp_*` stands
+/// for all keywords that start with `vrrp_garp_`.
 pub(super) fn contains(keywords: &str, keyword: &str) -> bool {
-    keywords.split_whitespace().any(|known| match known.strip_suffix('*') {
-        Some(start) => keyword.starts_with(start),
-        None => keyword == known,
-    })
+    keywords
+        .split_whitespace()
+        .any(|known| match known.strip_suffix('*') {
+            Some(start) => keyword.starts_with(start),
+            None => keyword == known,
+        })
 }

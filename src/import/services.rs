@@ -44,7 +44,8 @@ pub(super) struct Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listener {
     pub(super) address: SocketAddr,
-    /// Whether the address follows from an IPv6 address that also accepts IPv4. Another service may have it explicitly.
+    /// Whether the address follows from an IPv6 address that also accepts IPv4. Another service may
+    /// have it explicitly.
     pub(super) is_implied: bool,
 }
 
@@ -53,19 +54,25 @@ pub(super) struct Listener {
 pub(super) struct Backend {
     pub(super) name: String,
     pub(super) is_checked: bool,
-    /// The other options of `[[service.backend]]`, and those of its health check, with the paths of `service.check`.
+    /// The other options of `[[service.backend]]`, and those of its health check, with the paths of
+    /// `service.check`.
     pub(super) options: Options,
 }
 
 impl Backend {
     /// `None` for a backend with a host name.
     pub(super) fn socket_address(&self) -> Option<SocketAddr> {
-        self.options.get(key::SERVICE_BACKEND_ADDRESS)?.trim_matches('"').parse().ok()
+        self.options
+            .get(key::SERVICE_BACKEND_ADDRESS)?
+            .trim_matches('"')
+            .parse()
+            .ok()
     }
 }
 
 impl Service {
-    /// A service without addresses and backends. It has the defaults of haproxy for the options that are always written.
+    /// A service without addresses and backends. It has the defaults of haproxy for the options
+    /// that are always written.
     pub(super) fn new(file: usize, line: usize, origin: String) -> Self {
         let mut options = Options::default();
         options.set_text(key::SERVICE_BALANCE, "roundrobin");
@@ -74,22 +81,36 @@ impl Service {
         options.set(key::SERVICE_CHECK_FALL, 3);
         options.set(key::SERVICE_CHECK_RISE, 2);
         let (name, listen, backends, decisions) = Default::default();
-        Self { name, file, line, origin, listen, options, backends, decisions }
+        Self {
+            name,
+            file,
+            line,
+            origin,
+            listen,
+            options,
+            backends,
+            decisions,
+        }
     }
 
-    /// Sets the timeout to connect, and those of idle clients and backends. Without one, they stay connected.
+    /// Sets the timeout to connect, and those of idle clients and backends. Without one, they stay
+    /// connected.
     pub(super) fn set_timeouts(
         &mut self,
         connect: Duration,
         client: Option<Duration>,
         server: Option<Duration>,
     ) {
-        self.options.set_duration(key::SERVICE_TIMEOUT_CONNECT, connect);
-        self.options.set_duration(key::SERVICE_TIMEOUT_CLIENT, client.unwrap_or(NEVER));
-        self.options.set_duration(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
+        self.options
+            .set_duration(key::SERVICE_TIMEOUT_CONNECT, connect);
+        self.options
+            .set_duration(key::SERVICE_TIMEOUT_CLIENT, client.unwrap_or(NEVER));
+        self.options
+            .set_duration(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
     }
 
-    /// Moves what all health checks have in common from the backends to the service. Other backends stay without a check.
+    /// Moves what all health checks have in common from the backends to the service. Other backends
+    /// stay without a check.
     pub(super) fn share_checks(&mut self) {
         let mut checks = Vec::new();
         for backend in &mut self.backends {
@@ -106,15 +127,24 @@ impl Service {
         let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).map(str::to_owned);
         // Most options belong to one type. A backend of the type `none` gets none of them.
         let is_none = |check: &Options| kind(check).as_deref() == Some("\"none\"");
-        let first =
-            checks.iter().find(|check| !is_none(check)).or(checks.first()).cloned().unwrap_or_default();
+        let first = checks
+            .iter()
+            .find(|check| !is_none(check))
+            .or(checks.first())
+            .cloned()
+            .unwrap_or_default();
         if is_none(&first) {
             // Without any check, the intervals have no effect.
             self.options.take(key::SERVICE_CHECK);
         }
-        let alike = || checks.iter().filter(|check| is_none(&first) || !is_none(check));
+        let alike = || {
+            checks
+                .iter()
+                .filter(|check| is_none(&first) || !is_none(check))
+        };
         if alike().all(|check| kind(check) == kind(&first)) {
-            self.options.extend(alike().fold(first.clone(), Options::common));
+            self.options
+                .extend(alike().fold(first.clone(), Options::common));
         }
         for (backend, check) in self.backends.iter_mut().zip(&checks) {
             let mut own = check.clone().without(&self.options);
@@ -128,7 +158,8 @@ impl Service {
 
     /// Makes all backends but the first one backups. Those that were backups before come last.
     pub(super) fn use_one_backend_at_a_time(&mut self) {
-        self.backends.sort_by_key(|backend| backend.options.get(key::SERVICE_BACKEND_BACKUP).is_some());
+        self.backends
+            .sort_by_key(|backend| backend.options.get(key::SERVICE_BACKEND_BACKUP).is_some());
         for backend in self.backends.iter_mut().skip(1) {
             backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
         }
@@ -152,14 +183,19 @@ impl Service {
         report: &mut Report,
     ) {
         report.add(line, severity, format!("{subject}: {reason}"));
-        let decision = Decision { line, subject: subject.to_owned(), reason: reason.to_owned() };
+        let decision = Decision {
+            line,
+            subject: subject.to_owned(),
+            reason: reason.to_owned(),
+        };
         if severity == Severity::Decide && !self.decisions.contains(&decision) {
             self.decisions.push(decision);
         }
     }
 }
 
-/// Whether a health check asks for the role of a server in a well-known way. haproxy and keepalived have no option for that.
+/// Whether a health check asks for the role of a server in a well-known way. haproxy and keepalived
+/// have no option for that.
 fn tests_role(check: &Options) -> bool {
     /// Of Patroni's API, and of similar agents for databases.
     const PATHS: &str = "/primary /master /leader /standby-leader /read-write /replica /slave /sync /synchronous \
@@ -172,11 +208,15 @@ fn tests_role(check: &Options) -> bool {
         key::SERVICE_CHECK_REQUEST.setting,
         key::SERVICE_CHECK_STEPS.setting,
     ];
-    let mut words =
-        texts.into_iter().filter_map(|text| check.get(text)).flat_map(|text| text.split(['"', ' ', '?']));
+    let mut words = texts
+        .into_iter()
+        .filter_map(|text| check.get(text))
+        .flat_map(|text| text.split(['"', ' ', '?']));
     // `role:` begins a line of Redis' `INFO`.
     words.any(|word| {
-        PATHS.split(' ').any(|path| path == word) || is_patroni && word == "/" || word.starts_with("role:")
+        PATHS.split(' ').any(|path| path == word)
+            || is_patroni && word == "/"
+            || word.starts_with("role:")
     })
 }
 
@@ -197,14 +237,32 @@ pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> 
         };
         if known.is_enabled() && protection(known) != protection(&service) {
             let reason = "another node's file has other access rules, or something else to decide";
-            known.remark(line, Severity::Decide, &service.origin, reason, &mut reports[file]);
-        } else if (Service { file, line, listen, ..service.clone() }) != *known {
-            let text =
-                format!("{}: the first file has other settings for it, which are used", service.origin);
+            known.remark(
+                line,
+                Severity::Decide,
+                &service.origin,
+                reason,
+                &mut reports[file],
+            );
+        } else if (Service {
+            file,
+            line,
+            listen,
+            ..service.clone()
+        }) != *known
+        {
+            let text = format!(
+                "{}: the first file has other settings for it, which are used",
+                service.origin
+            );
             reports[service.file].left_out(service.line, text);
         }
         for listener in service.listen {
-            if !known.listen.iter().any(|other| other.address == listener.address) {
+            if !known
+                .listen
+                .iter()
+                .any(|other| other.address == listener.address)
+            {
                 known.listen.push(listener);
             }
         }
@@ -222,7 +280,8 @@ pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> 
     merged
 }
 
-/// Removes addresses on which another service or the admin server listens. If none is left, the service is disabled.
+/// Removes addresses on which another service or the admin server listens. If none is left, the
+/// service is disabled.
 fn remove_taken_addresses(
     service: &mut Service,
     explicit: &HashSet<SocketAddr>,
@@ -241,13 +300,23 @@ fn remove_taken_addresses(
             service.listen.push(*listener);
             continue;
         }
-        let user = if is_admin { "chinthe's admin server" } else { "another service" };
+        let user = if is_admin {
+            "chinthe's admin server"
+        } else {
+            "another service"
+        };
         let text = format!("{}: {user} already listens on {address}", service.origin);
         report.left_out(service.line, text);
     }
     if service.listen.is_empty() {
         service.listen = all;
         let (line, origin) = (service.line, service.origin.clone());
-        service.remark(line, Severity::Decide, &origin, "there is no free address to listen on", report);
+        service.remark(
+            line,
+            Severity::Decide,
+            &origin,
+            "there is no free address to listen on",
+            report,
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Writes the configuration as TOML: one `key = value` per line, in the order of the option reference.
+//! Writes the configuration as TOML: one `key = value` per line, in the order of the option
+//! reference.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -19,8 +20,13 @@ const LONGEST_INLINE_TABLE: usize = 85;
 pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     let mut out = Lines(String::new());
     let paths = reports.iter().flat_map(|report| &report.paths);
-    let sources: Vec<String> = paths.map(|(path, _)| without_control(file_name(path))).collect();
-    out.line(format_args!("# Imported by `chinthe import` from {}.", sources.join(", ")));
+    let sources: Vec<String> = paths
+        .map(|(path, _)| without_control(file_name(path)))
+        .collect();
+    out.line(format_args!(
+        "# Imported by `chinthe import` from {}.",
+        sources.join(", ")
+    ));
     out.line("# Use the same file on every node. Check it with `chinthe check`.");
     out.line("[cluster]");
     out.value("name", quoted(&cluster.name));
@@ -85,9 +91,12 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
     let first = vip.first();
     out.common_or_per_node("interface", vip, |node| Some(quoted(&node.interface)));
     out.per_node("priority", vip, |node| Some(node.priority.to_string()));
-    // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the `vrrp` line.
+    // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the
+    // `vrrp` line.
     out.value("advertisement_interval", quoted("100ms"));
-    out.common_or_per_node("preempt", vip, |node| (!node.preempt).then(|| "false".to_owned()));
+    out.common_or_per_node("preempt", vip, |node| {
+        (!node.preempt).then(|| "false".to_owned())
+    });
     out.common_or_per_node("preempt_delay", vip, |node| {
         node.preempt_delay.filter(|_| node.preempt).map(duration)
     });
@@ -110,8 +119,17 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
 }
 
 fn track_entry(track: &Track) -> String {
-    let reverse = if track.weight.reverse { ", reverse = true" } else { "" };
-    format!("{{ {} = {}, weight = {}{reverse} }}", track.key, quoted(&track.name), track.weight.weight)
+    let reverse = if track.weight.reverse {
+        ", reverse = true"
+    } else {
+        ""
+    };
+    format!(
+        "{{ {} = {}, weight = {}{reverse} }}",
+        track.key,
+        quoted(&track.name),
+        track.weight.weight
+    )
 }
 
 /// The settings of VRRP on the wire, which are written as a comment: only a migration needs them.
@@ -119,8 +137,16 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
     let instance = vip.first();
     let is_ipv6 = instance.advertised.first()?.is_ipv6();
     let version = if is_ipv6 { 3 } else { instance.version };
-    let mut cells = vec![format!("vrid = {}", instance.vrid?), format!("version = {version}")];
-    cells.extend(instance.password.as_ref().map(|password| format!("auth_pass = {}", quoted(password))));
+    let mut cells = vec![
+        format!("vrid = {}", instance.vrid?),
+        format!("version = {version}"),
+    ];
+    cells.extend(
+        instance
+            .password
+            .as_ref()
+            .map(|password| format!("auth_pass = {}", quoted(password))),
+    );
     if vip.peers.is_empty() {
         cells.push("mode = \"multicast\"".to_owned());
     } else {
@@ -128,13 +154,18 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
         let peers = vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6);
         cells.push(format!("peers = {}", list(peers)));
     }
-    let mut interval = instance.advertisement_interval.unwrap_or(Duration::from_secs(1));
+    let mut interval = instance
+        .advertisement_interval
+        .unwrap_or(Duration::from_secs(1));
     if version == 2 {
         interval = Duration::from_secs((interval + Duration::from_millis(500)).as_secs().max(1));
     }
     cells.push(format!("advertisement_interval = {}", duration(interval)));
     let advertised = instance.advertised.iter().map(ToString::to_string);
-    if advertised.clone().ne(vip.addresses.iter().map(|address| without_prefix(address))) {
+    if advertised
+        .clone()
+        .ne(vip.addresses.iter().map(|address| without_prefix(address)))
+    {
         cells.push(format!("addresses = {}", list(advertised)));
     }
     if instance.advertised_on != instance.interface {
@@ -154,10 +185,21 @@ fn write_service(out: &mut Lines, service: &Service, report: &Report, range_port
         }) {
             let first = &decisions[0];
             let (path, line) = report.locate(first.line);
-            let also: Vec<String> =
-                decisions[1..].iter().map(|other| report.locate(other.line).1.to_string()).collect();
-            let also = if also.is_empty() { String::new() } else { format!(" (also {})", also.join(", ")) };
-            let text = format!("{}:{line}: {}{also}: {}", file_name(path), first.subject, first.reason);
+            let also: Vec<String> = decisions[1..]
+                .iter()
+                .map(|other| report.locate(other.line).1.to_string())
+                .collect();
+            let also = if also.is_empty() {
+                String::new()
+            } else {
+                format!(" (also {})", also.join(", "))
+            };
+            let text = format!(
+                "{}:{line}: {}{also}: {}",
+                file_name(path),
+                first.subject,
+                first.reason
+            );
             out.line(format_args!("#   {}", without_control(&text)));
         }
         out.line("# If the service works without them, remove `enabled = false`.");
@@ -177,14 +219,21 @@ fn write_service(out: &mut Lines, service: &Service, report: &Report, range_port
 
 /// Writes consecutive ports as a range, as long as the file may have more `range_ports`.
 fn listen_list(service: &Service, range_ports: &mut usize) -> String {
-    let mut addresses: Vec<_> = service.listen.iter().map(|listener| listener.address).collect();
+    let mut addresses: Vec<_> = service
+        .listen
+        .iter()
+        .map(|listener| listener.address)
+        .collect();
     addresses.sort_by_cached_key(|address| {
-        service.listen.iter().position(|first| first.address.ip() == address.ip())
+        service
+            .listen
+            .iter()
+            .position(|first| first.address.ip() == address.ip())
     });
     let mut texts = Vec::new();
-    for run in addresses
-        .chunk_by(|one, next| one.ip() == next.ip() && one.port().checked_add(1) == Some(next.port()))
-    {
+    for run in addresses.chunk_by(|one, next| {
+        one.ip() == next.ip() && one.port().checked_add(1) == Some(next.port())
+    }) {
         match run {
             [first, .., last] if *range_ports + run.len() <= MAX_RANGE_PORTS => {
                 *range_ports += run.len();
@@ -213,9 +262,18 @@ impl Lines {
     }
 
     /// Writes one value if all imported nodes have it, so that it applies to further nodes, too.
-    fn common_or_per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<String>) {
+    fn common_or_per_node(
+        &mut self,
+        option: &str,
+        vip: &Vip,
+        value: impl Fn(&Instance) -> Option<String>,
+    ) {
         let is_common = |first: &String| {
-            vip.is_on_all_nodes && vip.instances.iter().all(|(_, node)| value(node).as_ref() == Some(first))
+            vip.is_on_all_nodes
+                && vip
+                    .instances
+                    .iter()
+                    .all(|(_, node)| value(node).as_ref() == Some(first))
         };
         match value(vip.first()).filter(is_common) {
             Some(common) => self.value(option, common),
@@ -225,8 +283,9 @@ impl Lines {
 
     /// Writes an inline table of the nodes that have a value, if there are any.
     fn per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<String>) {
-        let cell =
-            |(node, instance): &(String, Instance)| Some(format!("{} = {}", key(node), value(instance)?));
+        let cell = |(node, instance): &(String, Instance)| {
+            Some(format!("{} = {}", key(node), value(instance)?))
+        };
         self.inline_table(option, vip.instances.iter().filter_map(cell));
     }
 
@@ -238,8 +297,8 @@ impl Lines {
         }
     }
 
-    /// Writes the options of a table in the order of the option reference. Inner tables that are too long for
-    /// one line follow with their own headers.
+    /// Writes the options of a table in the order of the option reference. Inner tables that are
+    /// too long for one line follow with their own headers.
     fn options(&mut self, table: &str, options: &Options) {
         let mut long_tables = Vec::new();
         for setting in Setting::below(table) {
@@ -274,7 +333,14 @@ fn duration(duration: Duration) -> String {
 }
 
 pub(super) fn list(items: impl IntoIterator<Item: Display>) -> String {
-    format!("[{}]", items.into_iter().map(|item| quoted(&item.to_string())).collect::<Vec<_>>().join(", "))
+    format!(
+        "[{}]",
+        items
+            .into_iter()
+            .map(|item| quoted(&item.to_string()))
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }
 
 /// An entry of a health check's `steps`.
@@ -287,13 +353,20 @@ pub(super) fn step_with(key: &str, value: &str, cells: &[String]) -> String {
     format!(
         "{{ {key} = {}{} }}",
         quoted(value),
-        cells.iter().map(|cell| format!(", {cell}")).collect::<String>()
+        cells
+            .iter()
+            .map(|cell| format!(", {cell}"))
+            .collect::<String>()
     )
 }
 
 /// A key with a dot needs quotes.
 fn key(name: &str) -> String {
-    if name.contains('.') { quoted(name) } else { name.to_owned() }
+    if name.contains('.') {
+        quoted(name)
+    } else {
+        name.to_owned()
+    }
 }
 
 /// A basic string of TOML.

@@ -63,7 +63,13 @@ impl<'a> VipMerger<'a> {
         host: Host<'a>,
         reports: &'a mut [Report],
     ) -> Self {
-        Self { names, services, checks: BTreeMap::new(), host, reports }
+        Self {
+            names,
+            services,
+            checks: BTreeMap::new(),
+            host,
+            reports,
+        }
     }
 
     /// Returns the VIPs and the checks that they track.
@@ -77,7 +83,9 @@ impl<'a> VipMerger<'a> {
             for instance in &node.instances {
                 let track = self.track(index, node, instance);
                 for (keyword, command) in &instance.notify {
-                    let Some(reason) = flaw(command, self.host) else { continue };
+                    let Some(reason) = flaw(command, self.host) else {
+                        continue;
+                    };
                     let text = format!("`{keyword}` of instance {}: {reason}", instance.name);
                     self.reports[index].left_out(instance.line, text);
                 }
@@ -107,24 +115,46 @@ impl<'a> VipMerger<'a> {
         seeds: &[IpAddr],
     ) -> Option<Vip> {
         let report = &mut self.reports[index];
-        let used: HashSet<&str> =
-            vips.iter().flat_map(|vip| &vip.addresses).map(|address| without_prefix(address)).collect();
+        let used: HashSet<&str> = vips
+            .iter()
+            .flat_map(|vip| &vip.addresses)
+            .map(|address| without_prefix(address))
+            .collect();
         let mut addresses = instance.addresses.clone();
         addresses.retain(|address| !used.contains(without_prefix(address)));
         if addresses.len() < instance.addresses.len() {
-            let text = format!("instance {}: another instance has the same address", instance.name);
+            let text = format!(
+                "instance {}: another instance has the same address",
+                instance.name
+            );
             report.left_out(instance.line, text);
         }
         if addresses.is_empty() {
             return None;
         }
-        let name = unique_name(&valid_name(&instance.name), |name| vips.iter().any(|vip| vip.name == name));
+        let name = unique_name(&valid_name(&instance.name), |name| {
+            vips.iter().any(|vip| vip.name == name)
+        });
         if name != instance.name {
-            report.repaired(instance.line, format!("instance {}: renamed to `{name}`", instance.name));
+            report.repaired(
+                instance.line,
+                format!("instance {}: renamed to `{name}`", instance.name),
+            );
         }
         let instances = vec![(self.names[index].clone(), instance.clone())];
-        let peers = if instance.peers.is_empty() { Vec::new() } else { seeds.to_vec() };
-        Some(Vip { name, addresses, instances, is_on_all_nodes: false, track, peers })
+        let peers = if instance.peers.is_empty() {
+            Vec::new()
+        } else {
+            seeds.to_vec()
+        };
+        Some(Vip {
+            name,
+            addresses,
+            instances,
+            is_on_all_nodes: false,
+            track,
+            peers,
+        })
     }
 
     /// Adds a node to the VIP of another node.
@@ -133,21 +163,38 @@ impl<'a> VipMerger<'a> {
         let report = &mut self.reports[index];
         let (line, name) = (instance.line, &instance.name);
         if vip.instances.iter().any(|(known, _)| *known == node) {
-            let text =
-                format!("instance {name}: another instance of this node belongs to VIP `{}`", vip.name);
+            let text = format!(
+                "instance {name}: another instance of this node belongs to VIP `{}`",
+                vip.name
+            );
             report.left_out(line, text);
             return;
         }
         if *name != vip.first().name {
-            report.note(line, format!("instance {name}: named `{}`, as on the first node", vip.name));
+            report.note(
+                line,
+                format!(
+                    "instance {name}: named `{}`, as on the first node",
+                    vip.name
+                ),
+            );
         }
         let first = vip.first();
         for (differs, difference) in [
-            (sorted(&instance.addresses) != sorted(&vip.addresses), "has other addresses"),
+            (
+                sorted(&instance.addresses) != sorted(&vip.addresses),
+                "has other addresses",
+            ),
             (*track != vip.track[..], "tracks other scripts or weights"),
-            (instance.group.is_some() != first.group.is_some(), "has other groups"),
+            (
+                instance.group.is_some() != first.group.is_some(),
+                "has other groups",
+            ),
             (instance.routes != first.routes, "has other routes"),
-            (instance.notify != first.notify, "has other commands of `notify`"),
+            (
+                instance.notify != first.notify,
+                "has other commands of `notify`",
+            ),
         ] {
             if differs {
                 let text = format!("instance {name}: the first node {difference}, which are used");
@@ -167,7 +214,11 @@ impl<'a> VipMerger<'a> {
     fn track(&mut self, index: usize, node: &Node, instance: &Instance) -> Vec<Track> {
         let mut track: Vec<Track> = Vec::new();
         for tracked in &instance.tracked_scripts {
-            let Some(script) = node.scripts.iter().find(|script| script.name == tracked.name) else {
+            let Some(script) = node
+                .scripts
+                .iter()
+                .find(|script| script.name == tracked.name)
+            else {
                 let text = format!(
                     "removed `{}`: there is no such script, so keepalived ignores it, too",
                     tracked.name
@@ -190,7 +241,10 @@ impl<'a> VipMerger<'a> {
                 ("check", vec![self.add_check(index, script)])
             };
             for name in names {
-                if !track.iter().any(|known| known.key == key && known.name == name) {
+                if !track
+                    .iter()
+                    .any(|known| known.key == key && known.name == name)
+                {
                     track.push(Track { key, name, weight });
                 }
             }
@@ -198,12 +252,15 @@ impl<'a> VipMerger<'a> {
         track
     }
 
-    /// Whether a script has to do with haproxy, which chinthe replaces. Its name counts if its file is not on this machine.
+    /// Whether a script has to do with haproxy, which chinthe replaces. Its name counts if its file
+    /// is not on this machine.
     fn needs_haproxy(&self, script: &Script) -> bool {
         let text = match (&script.watched, script.command.first()) {
             (Some(("process", name)), _) => name.clone(),
             (Some(_), _) | (None, None) => return false,
-            (None, Some(program)) if program.starts_with('/') && (self.host.file)(program).is_none() => {
+            (None, Some(program))
+                if program.starts_with('/') && (self.host.file)(program).is_none() =>
+            {
                 format!("{} {}", script.name, script.command.join(" "))
             }
             (None, Some(_)) => code_of(&script.command, self.host),
@@ -212,7 +269,11 @@ impl<'a> VipMerger<'a> {
     }
 
     fn report_replacement(&mut self, index: usize, script: &Script) {
-        let names: Vec<String> = self.services.iter().map(|service| format!("`{service}`")).collect();
+        let names: Vec<String> = self
+            .services
+            .iter()
+            .map(|service| format!("`{service}`"))
+            .collect();
         let names = names.join(", ");
         let report = &mut self.reports[index];
         if script.watched.is_some() || checks_process(&script.command) {
@@ -238,34 +299,61 @@ impl<'a> VipMerger<'a> {
         let (script, remark) = match without_signal(script) {
             Some((other, is_same)) => {
                 let text = "looks for the process by its name, because only root may send signals to other users' processes";
-                (other, Some((if is_same { Severity::Note } else { Severity::LeftOut }, text)))
+                (
+                    other,
+                    Some((
+                        if is_same {
+                            Severity::Note
+                        } else {
+                            Severity::LeftOut
+                        },
+                        text,
+                    )),
+                )
             }
             None if matches!(&script.watched, Some(("file", path)) if is_secret(path)) => {
                 let text = "the check fails unless the daemon's user may read its file";
                 (script.clone(), Some((Severity::LeftOut, text)))
             }
-            None if script.watched.is_some() || checks_process(&script.command) => (script.clone(), None),
-            None if needs_root(&script.command, self.host) => {
-                (script.clone(), Some((Severity::LeftOut, "it needs root, but runs as the daemon's user")))
+            None if script.watched.is_some() || checks_process(&script.command) => {
+                (script.clone(), None)
             }
+            None if needs_root(&script.command, self.host) => (
+                script.clone(),
+                Some((
+                    Severity::LeftOut,
+                    "it needs root, but runs as the daemon's user",
+                )),
+            ),
             None => {
                 let text = "runs as the daemon's user; make sure that it works without root";
-                let reported = flaw(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
+                let reported =
+                    flaw(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
                 (script.clone(), reported.or(Some((Severity::ToDo, text))))
             }
         };
         if let Some((severity, text)) = remark {
             report.add(script.line, severity, format!("script {name}: {text}"));
         }
-        let limit = |time: Duration| time.clamp(Duration::from_millis(10), Duration::from_secs(3600));
+        let limit =
+            |time: Duration| time.clamp(Duration::from_millis(10), Duration::from_secs(3600));
         let script = Script {
             name: name.clone(),
             interval: limit(script.interval),
             timeout: script.timeout.map(limit),
             ..script.clone()
         };
-        let known = self.checks.entry(name.clone()).or_insert_with(|| script.clone());
-        if *known != (Script { line: known.line, weight: known.weight, ..script.clone() }) {
+        let known = self
+            .checks
+            .entry(name.clone())
+            .or_insert_with(|| script.clone());
+        if *known
+            != (Script {
+                line: known.line,
+                weight: known.weight,
+                ..script.clone()
+            })
+        {
             let text = format!("script {name}: another script has the same name, which is used");
             report.left_out(script.line, text);
         }
@@ -274,24 +362,43 @@ impl<'a> VipMerger<'a> {
 
     fn report_unused_scripts(&mut self, index: usize, node: &Node) {
         let report = &mut self.reports[index];
-        let used: Vec<&String> =
-            node.instances.iter().flat_map(|i| &i.tracked_scripts).map(|tracked| &tracked.name).collect();
-        for script in node.scripts.iter().filter(|script| !used.contains(&&script.name)) {
-            let text = format!("script {}: not needed, because no converted instance tracks it", script.name);
+        let used: Vec<&String> = node
+            .instances
+            .iter()
+            .flat_map(|i| &i.tracked_scripts)
+            .map(|tracked| &tracked.name)
+            .collect();
+        for script in node
+            .scripts
+            .iter()
+            .filter(|script| !used.contains(&&script.name))
+        {
+            let text = format!(
+                "script {}: not needed, because no converted instance tracks it",
+                script.name
+            );
             report.note(script.line, text);
         }
     }
 
-    /// Adjusts the weights of services that replace a script, which watched only one thing: the haproxy process.
+    /// Adjusts the weights of services that replace a script, which watched only one thing: the
+    /// haproxy process.
     fn adjust_weights(&mut self, vip: &mut Vip) {
-        let priorities = || vip.instances.iter().map(|(_, instance)| i16::from(instance.priority));
+        let priorities = || {
+            vip.instances
+                .iter()
+                .map(|(_, instance)| i16::from(instance.priority))
+        };
         let highest = priorities().max().unwrap_or(DEFAULT_PRIORITY);
         // The priority of a node whose file is not imported is unknown.
         let other = (vip.instances.len() < 2).then_some(DEFAULT_PRIORITY);
         let lowest = priorities().chain(other).min().unwrap_or(DEFAULT_PRIORITY);
         let gap = priorities().chain(other).max().unwrap_or(highest) - lowest;
-        let added: i16 =
-            vip.track.iter().map(|track| track.weight.weight.max(0)).fold(0, i16::saturating_add);
+        let added: i16 = vip
+            .track
+            .iter()
+            .map(|track| track.weight.weight.max(0))
+            .fold(0, i16::saturating_add);
         let exceeds = self.services.len() > 1 && highest.saturating_add(added) > MAX_PRIORITY;
         let mut is_required = false;
         for track in vip.track.iter_mut().filter(|track| track.key == "service") {
@@ -319,7 +426,11 @@ impl<'a> VipMerger<'a> {
 }
 
 fn have_common_address(some: &[String], others: &[String]) -> bool {
-    some.iter().any(|one| others.iter().any(|other| without_prefix(one) == without_prefix(other)))
+    some.iter().any(|one| {
+        others
+            .iter()
+            .any(|other| without_prefix(one) == without_prefix(other))
+    })
 }
 
 fn sorted(addresses: &[String]) -> Vec<&String> {

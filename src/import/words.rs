@@ -9,7 +9,8 @@ const MAX_QUOTE: usize = 70;
 /// In a word of haproxy.cfg, these characters of private use are around the name of a variable.
 pub(super) const VARIABLE: [char; 2] = ['\u{f800}', '\u{f801}'];
 
-/// A byte from `\x80` to `\xff` is stored as this character of private use plus its value. So it differs from a letter.
+/// A byte from `\x80` to `\xff` is stored as this character of private use plus its value. So it
+/// differs from a letter.
 const RAW_BYTES: u32 = 0xf700;
 
 /// The byte that an escape such as `\xff` has named.
@@ -34,21 +35,27 @@ pub(super) struct Word {
     pub(super) has_typographic_quotes: bool,
 }
 
-/// The rules for comments and backslashes. A double quote inside double quotes can always be escaped.
+/// The rules for comments and backslashes. A double quote inside double quotes can always be
+/// escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
     /// A line of keepalived.conf. A backslash is an ordinary character.
     Keepalived,
-    /// A command in keepalived.conf. After a backslash, the next character loses its special meaning.
+    /// A command in keepalived.conf. After a backslash, the next character loses its special
+    /// meaning.
     Command,
-    /// A backslash escapes spaces, quotes and `#`, and `$` in double quotes. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
+    /// A backslash escapes spaces, quotes and `#`, and `$` in double quotes. `\r`, `\n`, `\t` and
+    /// `\x0a` are control characters. Other backslashes stay.
     Haproxy,
 }
 
 impl Format {
     /// Whether `c` starts a comment outside quotes.
     fn is_comment(self, c: char) -> bool {
-        matches!((self, c), (Self::Keepalived, '#' | '!') | (Self::Haproxy, '#'))
+        matches!(
+            (self, c),
+            (Self::Keepalived, '#' | '!') | (Self::Haproxy, '#')
+        )
     }
 }
 
@@ -70,7 +77,11 @@ pub(super) fn split_words(line: &str, format: Format) -> Vec<Word> {
 }
 
 fn next_word(rest: &mut Peekable<Chars<'_>>, format: Format) -> Word {
-    let mut word = Word { text: String::new(), is_quoted: false, has_typographic_quotes: false };
+    let mut word = Word {
+        text: String::new(),
+        is_quoted: false,
+        has_typographic_quotes: false,
+    };
     while let Some(c) = rest.next_if(|c| !c.is_whitespace() && !format.is_comment(*c)) {
         match c {
             '"' | '\'' => {
@@ -81,7 +92,9 @@ fn next_word(rest: &mut Peekable<Chars<'_>>, format: Format) -> Word {
             _ if is_typographic_quote(c) && word.text.is_empty() => {
                 word.is_quoted = true;
                 word.has_typographic_quotes = true;
-                word.text.extend(std::iter::from_fn(|| rest.next_if(|c| !is_typographic_quote(*c))));
+                word.text.extend(std::iter::from_fn(|| {
+                    rest.next_if(|c| !is_typographic_quote(*c))
+                }));
                 rest.next();
             }
             '\\' if format != Format::Keepalived => read_escaped(rest, &mut word.text, format),
@@ -96,7 +109,10 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
     while let Some(c) = rest.next() {
         match c {
             _ if c == quote => return,
-            '\\' if quote == '"' && format != Format::Keepalived && rest.next_if_eq(&'$').is_some() => {
+            '\\' if quote == '"'
+                && format != Format::Keepalived
+                && rest.next_if_eq(&'$').is_some() =>
+            {
                 text.push('$');
             }
             '\\' if quote == '"' && format != Format::Keepalived => {
@@ -112,7 +128,13 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
 /// Reads what follows a dollar sign: `NAME` or `{NAME-default}`.
 fn read_variable(rest: &mut Peekable<Chars<'_>>, text: &mut String) {
     let has_braces = rest.next_if_eq(&'{').is_some();
-    let is_part = |c: &char| if has_braces { *c != '}' } else { c.is_ascii_alphanumeric() || *c == '_' };
+    let is_part = |c: &char| {
+        if has_braces {
+            *c != '}'
+        } else {
+            c.is_ascii_alphanumeric() || *c == '_'
+        }
+    };
     let name: String = std::iter::from_fn(|| rest.next_if(is_part)).collect();
     if has_braces {
         rest.next();
@@ -120,7 +142,12 @@ fn read_variable(rest: &mut Peekable<Chars<'_>>, text: &mut String) {
     if name.is_empty() {
         text.push('$');
     } else {
-        text.extend([VARIABLE[0]].into_iter().chain(name.chars()).chain([VARIABLE[1]]));
+        text.extend(
+            [VARIABLE[0]]
+                .into_iter()
+                .chain(name.chars())
+                .chain([VARIABLE[1]]),
+        );
     }
 }
 
@@ -133,7 +160,11 @@ fn read_escaped(rest: &mut Peekable<Chars<'_>>, text: &mut String, format: Forma
         'n' => text.push('\n'),
         't' => text.push('\t'),
         'x' => {
-            let digits: String = rest.clone().take(2).filter(char::is_ascii_hexdigit).collect();
+            let digits: String = rest
+                .clone()
+                .take(2)
+                .filter(char::is_ascii_hexdigit)
+                .collect();
             match u8::from_str_radix(&digits, 16) {
                 Ok(byte) if digits.len() == 2 => {
                     text.extend(char::from_u32(
@@ -155,8 +186,15 @@ fn is_typographic_quote(c: char) -> bool {
 
 /// The words as a remark quotes them, shortened if necessary.
 pub(super) fn quote(words: &[Word]) -> String {
-    let text = words.iter().map(|word| word.text.as_str()).collect::<Vec<_>>().join(" ");
-    let text = text.replace('\r', "\\r").replace('\n', "\\n").replace('\t', "\\t");
+    let text = words
+        .iter()
+        .map(|word| word.text.as_str())
+        .collect::<Vec<_>>()
+        .join(" ");
+    let text = text
+        .replace('\r', "\\r")
+        .replace('\n', "\\n")
+        .replace('\t', "\\t");
     let mut quote: String = text.chars().take(MAX_QUOTE).collect();
     if quote.len() < text.len() {
         quote.push('…');
@@ -166,16 +204,29 @@ pub(super) fn quote(words: &[Word]) -> String {
 
 /// A valid name for the configuration: other characters become `-`.
 pub(super) fn valid_name(text: &str) -> String {
-    let replace = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '_' | '.') { c } else { '-' };
+    let replace = |c: char| {
+        if c.is_ascii_alphanumeric() || matches!(c, '_' | '.') {
+            c
+        } else {
+            '-'
+        }
+    };
     let name: String = text.chars().map(replace).take(63).collect();
-    if chinthe_config::is_name(&name) { name } else { "unnamed".to_owned() }
+    if chinthe_config::is_name(&name) {
+        name
+    } else {
+        "unnamed".to_owned()
+    }
 }
 
 /// `name`, or `name` with a number if it is taken.
 pub(super) fn unique_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let start: String = name.chars().take(50).collect();
     let numbered = (2..).map(|number| format!("{start}-{number}"));
-    std::iter::once(name.to_owned()).chain(numbered).find(|name| !is_taken(name)).unwrap_or_default()
+    std::iter::once(name.to_owned())
+        .chain(numbered)
+        .find(|name| !is_taken(name))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -183,7 +234,10 @@ mod tests {
     use super::*;
 
     fn texts(line: &str, format: Format) -> Vec<String> {
-        split_words(line, format).into_iter().map(|word| word.text).collect()
+        split_words(line, format)
+            .into_iter()
+            .map(|word| word.text)
+            .collect()
     }
 
     #[test]
@@ -192,7 +246,10 @@ mod tests {
             texts("  script \"killall -0 haproxy\" # why", Format::Keepalived),
             ["script", "killall -0 haproxy"]
         );
-        assert_eq!(texts("! all of it", Format::Keepalived), Vec::<String>::new());
+        assert_eq!(
+            texts("! all of it", Format::Keepalived),
+            Vec::<String>::new()
+        );
         assert_eq!(texts("a 'b # c' d#e", Format::Haproxy), ["a", "b # c", "d"]);
     }
 
@@ -200,7 +257,14 @@ mod tests {
     fn typographic_quotes_count_as_quotes_and_are_marked() {
         let words = split_words("    script “killall -0 haproxy”", Format::Keepalived);
         let text = "killall -0 haproxy".into();
-        assert_eq!(words[1], Word { text, is_quoted: true, has_typographic_quotes: true });
+        assert_eq!(
+            words[1],
+            Word {
+                text,
+                is_quoted: true,
+                has_typographic_quotes: true
+            }
+        );
         assert!(!words[0].has_typographic_quotes);
     }
 
@@ -210,7 +274,10 @@ mod tests {
             texts(r"stats realm Haproxy\ Statistics", Format::Haproxy),
             ["stats", "realm", "Haproxy Statistics"]
         );
-        assert_eq!(texts(r"auth_pass a\b", Format::Keepalived), ["auth_pass", r"a\b"]);
+        assert_eq!(
+            texts(r"auth_pass a\b", Format::Keepalived),
+            ["auth_pass", r"a\b"]
+        );
     }
 
     #[test]
@@ -219,7 +286,10 @@ mod tests {
             texts(r#"send PING\r\n "a\tb" 'c\n' \x00\xff"#, Format::Haproxy),
             ["send", "PING\r\n", "a\tb", r"c\n", "\0\u{f7ff}"]
         );
-        assert_eq!(texts(r"rstring ^a\.b\d\x1 \", Format::Haproxy), ["rstring", r"^a\.b\d\x1", ""]);
+        assert_eq!(
+            texts(r"rstring ^a\.b\d\x1 \", Format::Haproxy),
+            ["rstring", r"^a\.b\d\x1", ""]
+        );
     }
 
     #[test]

@@ -69,7 +69,10 @@ mod tests {
     #[test]
     fn a_request_can_be_read_again() {
         let frame = Frame::read(&request(MONITOR, Ipv4Addr::new(192, 168, 56, 200), VIP)).unwrap();
-        assert_eq!((frame.operation, frame.sender_mac, frame.target), (REQUEST, MONITOR, VIP));
+        assert_eq!(
+            (frame.operation, frame.sender_mac, frame.target),
+            (REQUEST, MONITOR, VIP)
+        );
     }
 
     #[test]

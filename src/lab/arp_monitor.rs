@@ -1,4 +1,5 @@
-//! The ARP monitor: sends ARP requests or neighbour solicitations for a VIP from its own machine and records the answers.
+//! The ARP monitor: sends ARP requests or neighbour solicitations for a VIP from its own machine
+//! and records the answers.
 //!
 //! It shares no code with the daemon, so that an error there can't hide itself.
 
@@ -24,10 +25,12 @@ use super::net::Mac;
 
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Each request has another source address, so that an answer shows which request it belongs to. Two answers to one request
-/// are then certain, however late a busy machine delivers them. This is the first address's last byte.
+/// Each request has another source address, so that an answer shows which request it belongs to.
+/// Two answers to one request are then certain, however late a busy machine delivers them. This is
+/// the first address's last byte.
 const FIRST_TAG: u8 = 200;
-/// The number of source addresses. An answer that is later than 32 requests (0.64 s) would be counted for a newer request.
+/// The number of source addresses. An answer that is later than 32 requests (0.64 s) would be
+/// counted for a newer request.
 const TAGS: u8 = 32;
 
 /// A machine that didn't answer for this long, ten requests, no longer holds the VIP.
@@ -76,10 +79,21 @@ impl ArpMonitor {
         names: BTreeMap<Mac, String>,
     ) -> Result<Self, LabError> {
         let failed = LabError::system("start the arp_monitor");
-        let socket = machine.namespace().within(|| packet_socket(protocol(vip))).map_err(failed)?;
-        let record = Arc::new(Mutex::new(Record { names, ..Record::default() }));
+        let socket = machine
+            .namespace()
+            .within(|| packet_socket(protocol(vip)))
+            .map_err(failed)?;
+        let record = Arc::new(Mutex::new(Record {
+            names,
+            ..Record::default()
+        }));
         let (stop, stopped) = mpsc::channel();
-        let mut monitor = Monitor { socket, vip, mac: machine.mac(), tag: 0 };
+        let mut monitor = Monitor {
+            socket,
+            vip,
+            mac: machine.mac(),
+            tag: 0,
+        };
         let kept = Arc::clone(&record);
         let run = move || {
             let mut next = Instant::now();
@@ -87,21 +101,35 @@ impl ArpMonitor {
                 next = monitor.send_or_receive(next, &kept);
             }
         };
-        let thread = thread::Builder::new().name("lab-arp_monitor".into()).spawn(run).map_err(failed)?;
-        Ok(Self { record, _running: (stop, JoinOnDrop(Some(thread))) })
+        let thread = thread::Builder::new()
+            .name("lab-arp_monitor".into())
+            .spawn(run)
+            .map_err(failed)?;
+        Ok(Self {
+            record,
+            _running: (stop, JoinOnDrop(Some(thread))),
+        })
     }
 
     /// The machine that answered last, if that was within the last 200 ms.
     pub fn holder(&self) -> Option<String> {
         let record = self.record();
-        let span = record.spans.back().filter(|span| span.last.elapsed() < SILENCE)?;
+        let span = record
+            .spans
+            .back()
+            .filter(|span| span.last.elapsed() < SILENCE)?;
         Some(span.answerer.clone())
     }
 
     /// The machines that answered at `since` or later.
     pub fn answerers(&self, since: Instant) -> BTreeSet<String> {
         let record = self.record();
-        record.spans.iter().filter(|span| span.last >= since).map(|span| span.answerer.clone()).collect()
+        record
+            .spans
+            .iter()
+            .filter(|span| span.last >= since)
+            .map(|span| span.answerer.clone())
+            .collect()
     }
 
     /// The spans in the order of their time.
@@ -131,12 +159,21 @@ impl ArpMonitor {
     /// The time of the last answer of `machine`.
     pub fn last_answer(&self, machine: &str) -> Option<Instant> {
         let record = self.record();
-        record.spans.iter().rev().find(|span| span.answerer == machine).map(|span| span.last)
+        record
+            .spans
+            .iter()
+            .rev()
+            .find(|span| span.answerer == machine)
+            .map(|span| span.last)
     }
 
     /// The number of announcements of the VIP by `machine`.
     pub fn announcements(&self, machine: &str) -> u64 {
-        self.record().announcements.get(machine).copied().unwrap_or(0)
+        self.record()
+            .announcements
+            .get(machine)
+            .copied()
+            .unwrap_or(0)
     }
 
     /// The number of requests.
@@ -146,9 +183,17 @@ impl ArpMonitor {
 
     /// Sends a false announcement of `address` from `machine`.
     pub(super) fn claim(machine: &Machine, address: Ipv4Addr) -> Result<(), LabError> {
-        let failed = |source| LabError::System { doing: format!("claim {address}"), source };
-        let mut socket = machine.namespace().within(|| packet_socket(ARP)).map_err(failed)?;
-        socket.write_all(&arp::request(machine.mac(), address, address)).map_err(failed)
+        let failed = |source| LabError::System {
+            doing: format!("claim {address}"),
+            source,
+        };
+        let mut socket = machine
+            .namespace()
+            .within(|| packet_socket(ARP))
+            .map_err(failed)?;
+        socket
+            .write_all(&arp::request(machine.mac(), address, address))
+            .map_err(failed)
     }
 
     fn record(&self) -> MutexGuard<'_, Record> {
@@ -170,7 +215,10 @@ struct Record {
 
 impl Record {
     fn name(&self, mac: Mac) -> String {
-        self.names.get(&mac).cloned().unwrap_or_else(|| mac.map(|byte| format!("{byte:02x}")).join(":"))
+        self.names
+            .get(&mac)
+            .cloned()
+            .unwrap_or_else(|| mac.map(|byte| format!("{byte:02x}")).join(":"))
     }
 
     fn sent(&mut self, tag: u8) {
@@ -182,7 +230,8 @@ impl Record {
         match message {
             Message::Announcement { by } => {
                 let by = self.name(by);
-                if self.announcements.len() < MOST_ANSWERERS || self.announcements.contains_key(&by) {
+                if self.announcements.len() < MOST_ANSWERERS || self.announcements.contains_key(&by)
+                {
                     *self.announcements.entry(by).or_default() += 1;
                 }
             }
@@ -191,22 +240,44 @@ impl Record {
     }
 
     fn answered(&mut self, tag: u8, answerer: String, now: Instant) {
-        let Some(round) = self.rounds.get_mut(&tag).filter(|round| round.len() < MOST_ANSWERERS) else {
+        let Some(round) = self
+            .rounds
+            .get_mut(&tag)
+            .filter(|round| round.len() < MOST_ANSWERERS)
+        else {
             return;
         };
         if !round.contains(&answerer) {
             round.push(answerer.clone());
             if round.len() > 1 {
                 self.double_answers += u64::from(round.len() == 2);
-                remember(&mut self.doubles, DoubleAnswer { at: now, answerers: round.clone() });
+                remember(
+                    &mut self.doubles,
+                    DoubleAnswer {
+                        at: now,
+                        answerers: round.clone(),
+                    },
+                );
             }
         }
-        match self.spans.back_mut().filter(|span| span.answerer == answerer) {
+        match self
+            .spans
+            .back_mut()
+            .filter(|span| span.answerer == answerer)
+        {
             Some(span) => {
                 span.last = now;
                 span.answers += 1;
             }
-            None => remember(&mut self.spans, Span { answerer, first: now, last: now, answers: 1 }),
+            None => remember(
+                &mut self.spans,
+                Span {
+                    answerer,
+                    first: now,
+                    last: now,
+                    answers: 1,
+                },
+            ),
         }
     }
 }
@@ -227,7 +298,8 @@ struct Monitor {
 }
 
 impl Monitor {
-    /// Sends the next request if it is due, else reads answers until then. Returns when the next request is due.
+    /// Sends the next request if it is due, else reads answers until then. Returns when the next
+    /// request is due.
     fn send_or_receive(&mut self, next: Instant, record: &Mutex<Record>) -> Instant {
         let lock = || record.lock().unwrap_or_else(PoisonError::into_inner);
         let left = next.saturating_duration_since(Instant::now());
@@ -275,14 +347,15 @@ impl Message {
                 Self::of(&frame, monitor)
             }
             IpAddr::V6(vip) => {
-                let advertisement =
-                    Advertisement::read(bytes).filter(|advertisement| advertisement.target == vip)?;
+                let advertisement = Advertisement::read(bytes)
+                    .filter(|advertisement| advertisement.target == vip)?;
                 let by = advertisement.mac;
                 if advertisement.to == ALL_NODES {
                     return Some(Self::Announcement { by });
                 }
-                let tag =
-                    (FIRST_TAG..).take(TAGS.into()).find(|tag| ipv6(address(*tag)) == advertisement.to)?;
+                let tag = (FIRST_TAG..)
+                    .take(TAGS.into())
+                    .find(|tag| ipv6(address(*tag)) == advertisement.to)?;
                 Some(Self::Answer { by, tag })
             }
         }
@@ -295,7 +368,10 @@ impl Message {
             Some(Self::Announcement { by })
         } else {
             let answers = frame.operation == REPLY && frame.target_mac == monitor;
-            answers.then_some(Self::Answer { by, tag: frame.target.octets()[3] })
+            answers.then_some(Self::Answer {
+                by,
+                tag: frame.target.octets()[3],
+            })
         }
     }
 }
@@ -315,7 +391,11 @@ fn protocol(vip: IpAddr) -> u16 {
 /// A packet socket for one protocol, in the calling thread's network namespace.
 fn packet_socket(protocol: u16) -> io::Result<Socket> {
     let kind = Type::RAW.nonblocking().cloexec();
-    let socket = Socket::new(Domain::PACKET, kind, Some(Protocol::from(i32::from(protocol.to_be()))))?;
+    let socket = Socket::new(
+        Domain::PACKET,
+        kind,
+        Some(Protocol::from(i32::from(protocol.to_be()))),
+    )?;
     let index = rustix::net::netdevice::name_to_index(&socket, INTERFACE)?;
     socket.bind(&link_address(index, protocol))?;
     Ok(socket)
@@ -324,13 +404,19 @@ fn packet_socket(protocol: u16) -> io::Result<Socket> {
 #[allow(unsafe_code)]
 fn link_address(index: u32, protocol: u16) -> SockAddr {
     let mut storage = SockAddrStorage::zeroed();
-    // SAFETY: a sockaddr_ll is smaller than the storage and aligned no stricter; all its bytes may be zero.
+    // SAFETY: a sockaddr_ll is smaller than the storage and aligned no stricter; all its bytes may
+    // be zero.
     let link = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     link.sll_family = libc::AF_PACKET as libc::sa_family_t;
     link.sll_protocol = protocol.to_be();
     link.sll_ifindex = index as i32;
     // SAFETY: the storage holds a whole sockaddr_ll, and that is the length given.
-    unsafe { SockAddr::new(storage, mem::size_of::<libc::sockaddr_ll>() as libc::socklen_t) }
+    unsafe {
+        SockAddr::new(
+            storage,
+            mem::size_of::<libc::sockaddr_ll>() as libc::socklen_t,
+        )
+    }
 }
 
 #[cfg(test)]
@@ -380,8 +466,13 @@ mod tests {
     fn an_announcement_is_not_an_answer() {
         let mut record = Record::default();
         record.sent(200);
-        let frame =
-            Frame { operation: REQUEST, sender_mac: ONE, sender: VIP, target_mac: [0; 6], target: VIP };
+        let frame = Frame {
+            operation: REQUEST,
+            sender_mac: ONE,
+            sender: VIP,
+            target_mac: [0; 6],
+            target: VIP,
+        };
         record.received(Message::of(&frame, MONITOR).unwrap(), Instant::now());
         assert!(record.spans.is_empty());
         assert_eq!(record.announcements[&record.name(ONE)], 1);

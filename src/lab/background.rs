@@ -3,16 +3,22 @@
 use std::io;
 use std::thread::{self, JoinHandle};
 
-/// Starts a thread that runs `work`. The thread and its sockets are in the network namespace of the calling thread.
+/// Starts a thread that runs `work`. The thread and its sockets are in the network namespace of the
+/// calling thread.
 pub(super) fn spawn<T: Send + 'static>(
     name: &str,
     work: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    thread::Builder::new().name(name.into()).spawn(move || runtime.block_on(work))
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    thread::Builder::new()
+        .name(name.into())
+        .spawn(move || runtime.block_on(work))
 }
 
-/// A thread for which `drop` waits. The field that stops the thread has to be above this one, so that it is dropped first.
+/// A thread for which `drop` waits. The field that stops the thread has to be above this one, so
+/// that it is dropped first.
 #[derive(Debug)]
 pub(super) struct JoinOnDrop(pub(super) Option<JoinHandle<()>>);
 

@@ -38,10 +38,14 @@ pub struct ClientPlan {
 }
 
 impl ClientPlan {
-    /// A connection every 4 ms with a timeout of 1 s. TCP repeats a lost SYN after 1 s, so the end of an outage is measured with a
-    /// new connection, not with a repeated packet.
+    /// A connection every 4 ms with a timeout of 1 s. TCP repeats a lost SYN after 1 s, so the end
+    /// of an outage is measured with a new connection, not with a repeated packet.
     pub fn of(target: impl Into<SocketAddr>) -> Self {
-        Self { target: target.into(), interval: Duration::from_millis(4), timeout: Duration::from_secs(1) }
+        Self {
+            target: target.into(),
+            interval: Duration::from_millis(4),
+            timeout: Duration::from_secs(1),
+        }
     }
 }
 
@@ -125,7 +129,10 @@ impl Client {
         let thread = space
             .within(|| background::spawn("lab-client", requests))
             .map_err(LabError::system("start a client"))?;
-        Ok(Self { record, running: Some((stop, JoinOnDrop(Some(thread)))) })
+        Ok(Self {
+            record,
+            running: Some((stop, JoinOnDrop(Some(thread)))),
+        })
     }
 
     /// Opens no more connections and waits for the open ones.
@@ -146,7 +153,12 @@ impl Client {
     /// The results of the recorded exchanges that started at `since` or later.
     pub fn tally(&self, since: Instant) -> Tally {
         let mut tally = Tally::default();
-        for exchange in self.record().recent.iter().filter(|exchange| exchange.started >= since) {
+        for exchange in self
+            .record()
+            .recent
+            .iter()
+            .filter(|exchange| exchange.started >= since)
+        {
             tally.add(exchange);
         }
         tally
@@ -154,14 +166,20 @@ impl Client {
 
     /// The longest time between two successive answers, from the last one before `since` until now.
     ///
-    /// This is the outage from a client's view, also while it lasts. Without an earlier answer it is measured from `since`.
+    /// This is the outage from a client's view, also while it lasts. Without an earlier answer it
+    /// is measured from `since`.
     pub fn gap(&self, since: Instant) -> Duration {
         self.record().gap(since, Instant::now())
     }
 
     /// The time of the last answer.
     pub fn last_answer(&self) -> Option<Instant> {
-        self.record().recent.iter().rev().find(|exchange| exchange.outcome.is_ok()).map(|e| e.ended)
+        self.record()
+            .recent
+            .iter()
+            .rev()
+            .find(|exchange| exchange.outcome.is_ok())
+            .map(|e| e.ended)
     }
 
     /// Whether there is an answer to a request that started after `since`.
@@ -178,7 +196,12 @@ impl Client {
 
     /// The recorded exchanges that started at `since` or later, in the order of their end.
     pub fn exchanges(&self, since: Instant) -> Vec<Exchange> {
-        self.record().recent.iter().filter(|exchange| exchange.started >= since).cloned().collect()
+        self.record()
+            .recent
+            .iter()
+            .filter(|exchange| exchange.started >= since)
+            .cloned()
+            .collect()
     }
 
     fn record(&self) -> MutexGuard<'_, Record> {
@@ -208,7 +231,11 @@ impl Record {
     fn gap(&self, since: Instant, now: Instant) -> Duration {
         let mut last = since;
         let mut longest = Duration::ZERO;
-        for exchange in self.recent.iter().filter(|exchange| exchange.outcome.is_ok()) {
+        for exchange in self
+            .recent
+            .iter()
+            .filter(|exchange| exchange.outcome.is_ok())
+        {
             if exchange.ended > since {
                 longest = longest.max(exchange.ended.saturating_duration_since(last));
             }
@@ -218,7 +245,11 @@ impl Record {
     }
 }
 
-async fn send_requests(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: Arc<Mutex<Record>>) {
+async fn send_requests(
+    plan: ClientPlan,
+    mut stopped: oneshot::Receiver<()>,
+    record: Arc<Mutex<Record>>,
+) {
     let mut ticks = interval(paced(plan.interval));
     // On a busy machine, requests are left out instead of sent in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -245,9 +276,14 @@ async fn send_requests(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, rec
 
 async fn exchange(plan: ClientPlan) -> Exchange {
     let started = Instant::now();
-    let outcome =
-        timeout(plan.timeout, fetch_name(plan.target)).await.unwrap_or(Err(ExchangeFailure::TimedOut));
-    Exchange { started, ended: Instant::now(), outcome }
+    let outcome = timeout(plan.timeout, fetch_name(plan.target))
+        .await
+        .unwrap_or(Err(ExchangeFailure::TimedOut));
+    Exchange {
+        started,
+        ended: Instant::now(),
+        outcome,
+    }
 }
 
 async fn fetch_name(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
@@ -255,9 +291,16 @@ async fn fetch_name(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
     let request = format!("GET / HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
-    stream.take(LONGEST_ANSWER).read_to_string(&mut answer).await?;
-    let body = answer.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1.1 200 "));
-    let name = body.and_then(|(_, body)| body.lines().next()).ok_or(ExchangeFailure::Empty)?;
+    stream
+        .take(LONGEST_ANSWER)
+        .read_to_string(&mut answer)
+        .await?;
+    let body = answer
+        .split_once("\r\n\r\n")
+        .filter(|(head, _)| head.starts_with("HTTP/1.1 200 "));
+    let name = body
+        .and_then(|(_, body)| body.lines().next())
+        .ok_or(ExchangeFailure::Empty)?;
     Ok(name.into())
 }
 
@@ -284,15 +327,24 @@ mod tests {
         let mut record = Record::default();
         for &(millis, success) in ended {
             let moment = start + Duration::from_millis(millis);
-            let outcome = if success { Ok("web1".into()) } else { Err(ExchangeFailure::Refused) };
-            record.add(Exchange { started: moment, ended: moment, outcome });
+            let outcome = if success {
+                Ok("web1".into())
+            } else {
+                Err(ExchangeFailure::Refused)
+            };
+            record.add(Exchange {
+                started: moment,
+                ended: moment,
+                outcome,
+            });
         }
         (start, record)
     }
 
     #[test]
     fn a_gap_spans_the_failures_between_two_answers() {
-        let (start, record) = record(&[(10, true), (14, false), (18, false), (30, true), (34, true)]);
+        let (start, record) =
+            record(&[(10, true), (14, false), (18, false), (30, true), (34, true)]);
         let at = |millis| start + Duration::from_millis(millis);
         assert_eq!(record.gap(at(0), at(35)), Duration::from_millis(20));
     }

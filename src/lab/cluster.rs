@@ -29,8 +29,8 @@ pub const MOST_NODES: usize = config::MAX_NODES;
 /// The largest number of web servers: ten have the addresses from .11 on, the others from .111 on.
 pub const MOST_BACKENDS: usize = 80;
 
-/// The kernel's neighbour table has 1024 entries for all namespaces together, and is cleaned from 512 on. Permanent entries don't
-/// count, so a lab that needs more than this number uses them.
+/// The kernel's neighbour table has 1024 entries for all namespaces together, and is cleaned from
+/// 512 on. Permanent entries don't count, so a lab that needs more than this number uses them.
 const MOST_NEIGHBOUR_ENTRIES: usize = 256;
 
 /// The last bytes of addresses in 192.168.56.0/24.
@@ -44,7 +44,8 @@ pub enum ConfigSource {
     /// The default cluster: one VIP and one service with all backends.
     #[default]
     Default,
-    /// The default cluster with an additional IPv6 address and a second service. The kernel forwards the connections.
+    /// The default cluster with an additional IPv6 address and a second service. The kernel
+    /// forwards the connections.
     Kernel,
     /// The cluster of `Kernel`, but the proxy relays the connections.
     Proxied,
@@ -131,22 +132,33 @@ impl Builder {
         self
     }
 
-    /// Starts the lab. When it returns, all machines are up, the web servers accept, and the daemons were started.
+    /// Starts the lab. When it returns, all machines are up, the web servers accept, and the
+    /// daemons were started.
     pub fn start(self) -> Result<Lab, LabError> {
         if self.nodes > MOST_NODES || self.backends > MOST_BACKENDS {
-            return Err(LabError::TooMany { nodes: self.nodes, backends: self.backends });
+            return Err(LabError::TooMany {
+                nodes: self.nodes,
+                backends: self.backends,
+            });
         }
         let folder = self.sandbox.folder();
         let failed = LabError::system("prepare the lab's directory");
         let machines = folder.join("machines");
-        for path in [machines.as_path(), &folder.join("config"), Path::new(LOGS), Path::new(RUN)] {
+        for path in [
+            machines.as_path(),
+            &folder.join("config"),
+            Path::new(LOGS),
+            Path::new(RUN),
+        ] {
             fs::create_dir(path).map_err(failed)?;
         }
         let secret_text = config::new_secret().map_err(failed)?;
 
         let mut permanent = Vec::new();
         if self.nodes * (self.nodes + 2 * self.backends) > MOST_NEIGHBOUR_ENTRIES {
-            let machines = node_names(self.nodes).into_iter().chain(backends(self.backends));
+            let machines = node_names(self.nodes)
+                .into_iter()
+                .chain(backends(self.backends));
             permanent.extend(machines.map(|(_, address)| address));
         }
         let switch = Rc::new(Switch::create(address(HUB), permanent)?);
@@ -198,10 +210,20 @@ impl Builder {
                 .replace("[[vip]]\n", "[[vip]]\nactive = \"all\"\n"),
             ConfigSource::Demo => settings::demo(&nodes, &backends),
             ConfigSource::Text(text) => text.clone(),
-            ConfigSource::Texts(texts) => texts.get(node).or(texts.last()).cloned().unwrap_or_default(),
+            ConfigSource::Texts(texts) => texts
+                .get(node)
+                .or(texts.last())
+                .cloned()
+                .unwrap_or_default(),
         };
-        let Some(timeout) = self.hang_timeout.map(config::duration_text) else { return text };
-        text.replacen("[cluster]\n", &format!("[cluster]\nhang_timeout = \"{timeout}\"\n"), 1)
+        let Some(timeout) = self.hang_timeout.map(config::duration_text) else {
+            return text;
+        };
+        text.replacen(
+            "[cluster]\n",
+            &format!("[cluster]\nhang_timeout = \"{timeout}\"\n"),
+            1,
+        )
     }
 }
 
@@ -233,7 +255,11 @@ impl Lab {
 
     /// The web server `name`: `web1`, `web2`, …
     pub fn web(&self, name: &str) -> Result<&Web, LabError> {
-        let found = self.webs.iter().map(|(_, web)| web).find(|web| web.name() == name);
+        let found = self
+            .webs
+            .iter()
+            .map(|(_, web)| web)
+            .find(|web| web.name() == name);
         found.ok_or_else(|| LabError::Other(format!("there is no web server `{name}`")))
     }
 
@@ -255,7 +281,8 @@ impl Lab {
         Client::start(&self.client.namespace(), plan)
     }
 
-    /// Opens long connections through the VIP, over IPv4 and IPv6. Needs [`ConfigSource::Kernel`] or [`ConfigSource::Proxied`].
+    /// Opens long connections through the VIP, over IPv4 and IPv6. Needs [`ConfigSource::Kernel`]
+    /// or [`ConfigSource::Proxied`].
     pub fn sessions(&self, count: usize) -> Result<Sessions, LabError> {
         let sessions = self.client.namespace().within(|| Sessions::open(count));
         sessions.map_err(LabError::system("open connections"))
@@ -263,13 +290,15 @@ impl Lab {
 
     /// Starts recording which machines answer for `vip`.
     pub fn arp_monitor(&self, vip: impl Into<IpAddr>) -> Result<ArpMonitor, LabError> {
-        let names: BTreeMap<Mac, String> =
-            self.machines().map(|machine| (machine.mac(), machine.name().to_owned())).collect();
+        let names: BTreeMap<Mac, String> = self
+            .machines()
+            .map(|machine| (machine.mac(), machine.name().to_owned()))
+            .collect();
         ArpMonitor::start(&self.arp_monitor, vip.into(), names)
     }
 
-    /// Drops unicast packets from `from` to `to`, in this direction only. [`Machine::isolate`] also stops broadcast and
-    /// multicast.
+    /// Drops unicast packets from `from` to `to`, in this direction only. [`Machine::isolate`] also
+    /// stops broadcast and multicast.
     pub fn cut(&self, from: &str, to: &str) -> Result<(), LabError> {
         self.machine(from)?.drop_packets_to(self.machine(to)?)
     }
@@ -284,14 +313,19 @@ impl Lab {
         ArpMonitor::claim(self.machine(machine)?, address)
     }
 
-    /// Waits until `condition` is true. `what` is the condition's name in the error after `timeout`.
+    /// Waits until `condition` is true. `what` is the condition's name in the error after
+    /// `timeout`.
     pub fn wait_for(
         &self,
         what: &str,
         timeout: Duration,
         condition: impl FnMut() -> bool,
     ) -> Result<(), LabError> {
-        if holds_within(timeout, condition) { Ok(()) } else { Err(LabError::timed_out(what, timeout)) }
+        if holds_within(timeout, condition) {
+            Ok(())
+        } else {
+            Err(LabError::timed_out(what, timeout))
+        }
     }
 
     /// The directory of the daemons' logs.
@@ -299,17 +333,28 @@ impl Lab {
         LOGS.into()
     }
 
-    /// For each machine its name and the command that enters it from the host. Empty if the host's process id is unknown.
+    /// For each machine its name and the command that enters it from the host. Empty if the host's
+    /// process id is unknown.
     pub(super) fn how_to_enter(&self) -> Vec<(String, String)> {
-        let Some(pid) = self.sandbox.host_pid else { return Vec::new() };
+        let Some(pid) = self.sandbox.host_pid else {
+            return Vec::new();
+        };
         let user = self.sandbox.user_namespace();
-        self.machines().map(|machine| (machine.name().into(), machine.how_to_enter(pid, user))).collect()
+        self.machines()
+            .map(|machine| (machine.name().into(), machine.how_to_enter(pid, user)))
+            .collect()
     }
 }
 
 fn node_names(nodes: usize) -> Vec<(String, Ipv4Addr)> {
-    let addresses = (21..).map(address).filter(|address| address != settings::TARGET.ip());
-    (1..).zip(addresses).take(nodes).map(|(number, address)| (format!("ha{number}"), address)).collect()
+    let addresses = (21..)
+        .map(address)
+        .filter(|address| address != settings::TARGET.ip());
+    (1..)
+        .zip(addresses)
+        .take(nodes)
+        .map(|(number, address)| (format!("ha{number}"), address))
+        .collect()
 }
 
 fn backends(backends: usize) -> Vec<(String, Ipv4Addr)> {
@@ -322,6 +367,10 @@ fn backends(backends: usize) -> Vec<(String, Ipv4Addr)> {
 
 /// Writes a secret, readable by its owner only.
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(text.as_bytes())
 }

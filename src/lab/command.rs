@@ -45,7 +45,8 @@ pub struct Options {
     pub configs: Vec<PathBuf>,
     /// The forwarded port on 127.0.0.1; `None` for 8080.
     pub port: Option<u16>,
-    /// `demo`, `survive`, `scale` or the path of a script; `None` for interactive commands on standard input.
+    /// `demo`, `survive`, `scale` or the path of a script; `None` for interactive commands on
+    /// standard input.
     pub script: Option<String>,
 }
 
@@ -85,14 +86,18 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         return Err(Failure::new(message, format!("use --nodes {MOST_NODES} or less")).into());
     }
     let read = |path: &PathBuf, hint| {
-        fs::read_to_string(path)
-            .map_err(|error| Failure::new(format!("can't read `{}`: {error}", path.display()), hint))
+        fs::read_to_string(path).map_err(|error| {
+            Failure::new(format!("can't read `{}`: {error}", path.display()), hint)
+        })
     };
     let no_config =
         "--config needs a chinthe file; `chinthe import` converts those of keepalived and haproxy";
-    let no_script =
-        "--script needs `demo`, `survive`, `scale` or a file with actions; `help` in a lab lists them";
-    let texts = options.configs.iter().map(|path| read(path, no_config)).collect::<Result<Vec<_>, _>>()?;
+    let no_script = "--script needs `demo`, `survive`, `scale` or a file with actions; `help` in a lab lists them";
+    let texts = options
+        .configs
+        .iter()
+        .map(|path| read(path, no_config))
+        .collect::<Result<Vec<_>, _>>()?;
     let target = match options.configs.first().zip(texts.first()) {
         Some((path, text)) => first_target(path, text)?,
         None => settings::TARGET.into(),
@@ -112,26 +117,40 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         Some("scale") => Some(script::SCALE.to_owned()),
         Some(file) => Some(read(&file.into(), no_script)?),
     };
-    let script = script.map(|text| script::parse(&text)).transpose().map_err(|errors| {
-        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        Failure::without_hint(format!(
-            "{}: {}",
-            options.script.as_deref().unwrap_or_default(),
-            errors.join("\n  ")
-        ))
-    })?;
+    let script = script
+        .map(|text| script::parse(&text))
+        .transpose()
+        .map_err(|errors| {
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            Failure::without_hint(format!(
+                "{}: {}",
+                options.script.as_deref().unwrap_or_default(),
+                errors.join("\n  ")
+            ))
+        })?;
     let listener = open_listener(options.port, options.script.is_some())?;
-    let page = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(|error| listen_failure(0, &error))?;
-    Ok(Prepared { config, target, script, listener, page })
+    let page =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(|error| listen_failure(0, &error))?;
+    Ok(Prepared {
+        config,
+        target,
+        script,
+        listener,
+        page,
+    })
 }
 
-/// The first address of the first VIP, with the port of the service that it tracks, else of the first service.
+/// The first address of the first VIP, with the port of the service that it tracks, else of the
+/// first service.
 fn first_target(path: &Path, text: &str) -> Result<SocketAddr, ErrorReport> {
     let (config, _) = config::parse(text, &path.display().to_string())?;
     let of = |vip: &config::Vip| {
         let ip = vip.addresses.first()?.ip;
         let tracked = vip.track.iter().find_map(|track| {
-            config.services.iter().find(|service| track.what == Tracked::Service(service.id))
+            config
+                .services
+                .iter()
+                .find(|service| track.what == Tracked::Service(service.id))
         });
         let service = tracked.or(config.services.first())?;
         Some(SocketAddr::new(ip, service.listen.first()?.port()))
@@ -169,7 +188,13 @@ fn fail(report: &ErrorReport) -> ExitCode {
 }
 
 fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), LabError> {
-    let Prepared { config, target, script, listener, page } = prepared;
+    let Prepared {
+        config,
+        target,
+        script,
+        listener,
+        page,
+    } = prepared;
     if config == ConfigSource::AllActive && sandbox.forbids_packet_rewriting() {
         return Err(LabError::Other(
             "`scale` needs nftables rules that rewrite packets, and this kernel forbids them without root\n\
@@ -183,9 +208,11 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         .and_then(|listener| listener.local_addr().ok())
         .map(|address| format!("http://{address}"));
     let not_forwarded = LabError::system("start the port forward");
-    // An interrupted script has failed. Nothing needs cleaning up, because the sandbox ends with this process.
+    // An interrupted script has failed. Nothing needs cleaning up, because the sandbox ends with
+    // this process.
     let status = i32::from(options.script.is_some());
-    port_forward::start(listener, target, move || std::process::exit(status)).map_err(not_forwarded)?;
+    port_forward::start(listener, target, move || std::process::exit(status))
+        .map_err(not_forwarded)?;
 
     let is_demo = config == ConfigSource::Demo;
     let (least_nodes, least_backends) = match config {
@@ -193,15 +220,25 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         ConfigSource::AllActive => (script::SCALE_NODES, 0),
         _ => (0, 0),
     };
-    let (nodes, backends) = (options.nodes.max(least_nodes), options.backends.max(least_backends));
-    let lab = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config).start()?;
+    let (nodes, backends) = (
+        options.nodes.max(least_nodes),
+        options.backends.max(least_backends),
+    );
+    let lab = Lab::builder(sandbox)
+        .nodes(nodes)
+        .backends(backends)
+        .config(config)
+        .start()?;
     if is_demo {
         return demo::run(&lab, backends);
     }
     let mut runner = Runner::new(lab, target, began)?;
     if let Some(script) = script {
         let summary = runner.play(&script)?;
-        println!("{}: {summary}", options.script.as_deref().unwrap_or("script"));
+        println!(
+            "{}: {summary}",
+            options.script.as_deref().unwrap_or("script")
+        );
         Ok(())
     } else {
         let page = serve_page(&runner, page).map_err(not_forwarded)?;
@@ -210,26 +247,41 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
     }
 }
 
-/// Shows the status page of the VIP's holder, else of another node that runs. Returns its address on the host.
+/// Shows the status page of the VIP's holder, else of another node that runs. Returns its address
+/// on the host.
 fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> {
     let (address, monitor) = (listener.local_addr()?, Arc::clone(&runner.monitor));
-    let nodes: Vec<_> =
-        runner.lab.nodes().iter().map(|node| (node.name().to_owned(), node.admin_socket())).collect();
+    let nodes: Vec<_> = runner
+        .lab
+        .nodes()
+        .iter()
+        .map(|node| (node.name().to_owned(), node.admin_socket()))
+        .collect();
     port_forward::start_page(listener, move || {
         let holder = monitor.holder();
-        let first = nodes.iter().filter(|(name, _)| holder.as_ref() == Some(name));
-        first.chain(&nodes).map(|(_, socket)| socket.clone()).collect()
+        let first = nodes
+            .iter()
+            .filter(|(name, _)| holder.as_ref() == Some(name));
+        first
+            .chain(&nodes)
+            .map(|(_, socket)| socket.clone())
+            .collect()
     })?;
     Ok(address)
 }
 
-/// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that runs.
+/// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that
+/// runs.
 fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
     let node = match name.filter(|name| *name != "holder") {
         Some(name) => runner.lab.node(name)?,
         None => runner.node_for_commands()?,
     };
-    let status = node.command().args(["status", "--config"]).arg(node.config()).status();
+    let status = node
+        .command()
+        .args(["status", "--config"])
+        .arg(node.config())
+        .status();
     // The command explains its own errors, but not a crash.
     let status = status.and_then(|status| match status.code() {
         Some(0 | 1 | 3) => Ok(()),
@@ -258,7 +310,10 @@ fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>, page: Socket
             println!("  {name:8} {way}");
         }
     }
-    println!("\nThe daemons' logs, on every machine: {}/ha1.log and so on.\n", lab.logs().display());
+    println!(
+        "\nThe daemons' logs, on every machine: {}/ha1.log and so on.\n",
+        lab.logs().display()
+    );
 }
 
 /// Runs commands from standard input and reports each change of the VIP's holder.
@@ -306,15 +361,24 @@ fn watch(monitor: Arc<ArpMonitor>, quiet: Arc<AtomicBool>) -> Result<JoinHandle<
     let watch = move || {
         loop {
             // During a takeover there may be no holder for a moment; only the next one is reported.
-            let next = || monitor.holder().filter(|holder| Some(holder) != last.as_ref());
-            let Some(holder) = found_within(WATCH, next) else { continue };
+            let next = || {
+                monitor
+                    .holder()
+                    .filter(|holder| Some(holder) != last.as_ref())
+            };
+            let Some(holder) = found_within(WATCH, next) else {
+                continue;
+            };
             if !quiet.load(Ordering::Relaxed) {
                 println!("{holder} holds the VIP.");
             }
             last = Some(holder);
         }
     };
-    thread::Builder::new().name("lab-watch".into()).spawn(watch).map_err(LabError::system("start a thread"))
+    thread::Builder::new()
+        .name("lab-watch".into())
+        .spawn(watch)
+        .map_err(LabError::system("start a thread"))
 }
 
 #[cfg(test)]
@@ -329,9 +393,16 @@ mod tests {
     fn the_target_is_the_first_vip_with_the_port_of_its_service() {
         let text = include_str!("../../config/post.toml");
         assert_eq!(target(text).unwrap(), settings::TARGET.into());
-        let other = text.replace("192.168.56.69", "192.168.56.70").replace("0.0.0.0:80", "0.0.0.0:8081");
-        assert_eq!(target(&other).unwrap(), "192.168.56.70:8081".parse().unwrap());
-        let ipv6 = text.replace("192.168.56.69/24", "fd56::69/64").replace("192.168.56.69", "fd56::69");
+        let other = text
+            .replace("192.168.56.69", "192.168.56.70")
+            .replace("0.0.0.0:80", "0.0.0.0:8081");
+        assert_eq!(
+            target(&other).unwrap(),
+            "192.168.56.70:8081".parse().unwrap()
+        );
+        let ipv6 = text
+            .replace("192.168.56.69/24", "fd56::69/64")
+            .replace("192.168.56.69", "fd56::69");
         assert_eq!(target(&ipv6).unwrap(), "[fd56::69]:80".parse().unwrap());
     }
 

@@ -28,7 +28,8 @@ const READ_TITLE: Duration = Duration::from_millis(700);
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between two requests for a status, so that these requests don't slow the nodes down.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
-/// The time limit for a request. Like real clients, the demo's client waits while TCP repeats a lost packet.
+/// The time limit for a request. Like real clients, the demo's client waits while TCP repeats a
+/// lost packet.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// TCP repeats a lost SYN after this time (RFC 6298 section 2.1).
 const TCP_REPEAT: Duration = Duration::from_secs(1);
@@ -37,7 +38,10 @@ const ANSWERS: usize = 8;
 
 /// Runs the demo in a lab with [`ConfigSource::Demo`](super::ConfigSource::Demo).
 pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
-    let demo = Demo { lab, monitor: lab.arp_monitor(*TARGET.ip())? };
+    let demo = Demo {
+        lab,
+        monitor: lab.arp_monitor(*TARGET.ip())?,
+    };
     let nodes = lab.nodes().len();
     println!(
         "On this machine: {nodes} nodes, {backends} web servers, and the virtual IP (VIP) {}.",
@@ -45,13 +49,22 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     );
     demo.find_nodes()?;
 
-    let plan = ClientPlan { timeout: REQUEST_TIMEOUT, ..ClientPlan::of(TARGET) };
+    let plan = ClientPlan {
+        timeout: REQUEST_TIMEOUT,
+        ..ClientPlan::of(TARGET)
+    };
     begin_step(
         2,
-        &format!("A client sends a request to the VIP every {} ms.", paced(plan.interval).as_millis()),
+        &format!(
+            "A client sends a request to the VIP every {} ms.",
+            paced(plan.interval).as_millis()
+        ),
     );
     let (began, mut client) = (Instant::now(), lab.client(plan)?);
-    print_result(&format!("The web servers answer in turn: {}", demo.await_turns(&client, backends)?));
+    print_result(&format!(
+        "The web servers answer in turn: {}",
+        demo.await_turns(&client, backends)?
+    ));
 
     demo.stop_web_server(&client, backends - 1)?;
     demo.fail_check(&client)?;
@@ -63,14 +76,21 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     client.finish();
     demo.monitor.check_double_answers()?;
     let exchanges = client.exchanges(began);
-    let delayed =
-        exchanges.iter().filter(|one| one.outcome.is_ok() && one.ended - one.started >= TCP_REPEAT).count();
+    let delayed = exchanges
+        .iter()
+        .filter(|one| one.outcome.is_ok() && one.ended - one.started >= TCP_REPEAT)
+        .count();
     println!();
     if delayed > 0 {
-        println!("{delayed} requests needed a second or more, the time until TCP repeats a lost packet.");
+        println!(
+            "{delayed} requests needed a second or more, the time until TCP repeats a lost packet."
+        );
     }
     let (answered, failed) = (client.total().answered(), client.total().failed());
-    println!("{answered} of {} requests answered; the longest interruption was {gap} ms.", answered + failed);
+    println!(
+        "{answered} of {} requests answered; the longest interruption was {gap} ms.",
+        answered + failed
+    );
     Ok(())
 }
 
@@ -105,27 +125,45 @@ impl Demo<'_> {
         self.lab.web("web2")?.stop()?;
         let nodes = self.lab.nodes().len();
         self.await_all("agree that web2 is down", |status| {
-            let views = status["services"][0]["backends"][1]["views"].as_object().into_iter().flatten();
+            let views = status["services"][0]["backends"][1]["views"]
+                .as_object()
+                .into_iter()
+                .flatten();
             views.filter(|(_, view)| *view == "down").count() == nodes
         })?;
-        print_result(&format!("All {nodes} nodes check it and agree: web2 is down."));
-        print_result(&format!("The answers continue: {}", self.await_turns(client, remaining)?));
+        print_result(&format!(
+            "All {nodes} nodes check it and agree: web2 is down."
+        ));
+        print_result(&format!(
+            "The answers continue: {}",
+            self.await_turns(client, remaining)?
+        ));
         Ok(())
     }
 
     fn fail_check(&self, client: &Client) -> Result<(), LabError> {
-        begin_step(4, &format!("A check with the weight {DEMO_WEIGHT} fails on ha1."));
+        begin_step(
+            4,
+            &format!("A check with the weight {DEMO_WEIGHT} fails on ha1."),
+        );
         let (began, before) = (Instant::now(), self.priority("ha1")?);
-        fs::write(self.lab.machine("ha1")?.run_folder().join(DEMO_CHECK_FILE), "1")
-            .map_err(LabError::system("write the file of the check"))?;
+        fs::write(
+            self.lab.machine("ha1")?.run_folder().join(DEMO_CHECK_FILE),
+            "1",
+        )
+        .map_err(LabError::system("write the file of the check"))?;
         let gap = self.await_takeover("ha2", client, began)?;
         let mut after = before;
         self.await_condition("a lower priority of ha1", || {
             after = self.priority("ha1").unwrap_or(before);
             after < before
         })?;
-        print_result(&format!("The priority of ha1 falls from {before} to {after}."));
-        print_result(&format!("ha1 hands the VIP to ha2. Longest time between two answers: {gap} ms."));
+        print_result(&format!(
+            "The priority of ha1 falls from {before} to {after}."
+        ));
+        print_result(&format!(
+            "ha1 hands the VIP to ha2. Longest time between two answers: {gap} ms."
+        ));
         Ok(())
     }
 
@@ -134,7 +172,9 @@ impl Demo<'_> {
         let began = Instant::now();
         self.lab.node("ha2")?.power_off()?;
         let gap = self.await_takeover("ha3", client, began)?;
-        print_result(&format!("ha3 takes the VIP over. Longest time between two answers: {gap} ms."));
+        print_result(&format!(
+            "ha3 takes the VIP over. Longest time between two answers: {gap} ms."
+        ));
         Ok(())
     }
 
@@ -145,11 +185,21 @@ impl Demo<'_> {
         let (ha1, ha3) = (self.lab.node("ha1")?, self.lab.node("ha3")?);
         let web = |name: &str| format!("service=\"myweb\",backend=\"{name}\"");
         for (node, name, labels, expected) in [
-            (ha1, "cluster_members", "state=\"alive\"".into(), Some(alive)),
+            (
+                ha1,
+                "cluster_members",
+                "state=\"alive\"".into(),
+                Some(alive),
+            ),
             (ha1, "backend_connections_total", web("web1"), None),
             (ha1, "backend_connections_total", web("web2"), None),
             (ha1, "backend_up", web("web2"), Some(0.0)),
-            (ha1, "vip_priority", "vip=\"vi_1\",kind=\"effective\"".into(), Some(lowered)),
+            (
+                ha1,
+                "vip_priority",
+                "vip=\"vi_1\",kind=\"effective\"".into(),
+                Some(lowered),
+            ),
             (ha3, "cluster_members", "state=\"dead\"".into(), Some(1.0)),
             (ha3, "vip_active", "vip=\"vi_1\"".into(), Some(1.0)),
         ] {
@@ -159,13 +209,26 @@ impl Demo<'_> {
     }
 
     /// Waits until a series has the `expected` value, or else any value above zero, and prints it.
-    fn print_metric(&self, node: &Node, series: &str, expected: Option<f64>) -> Result<(), LabError> {
+    fn print_metric(
+        &self,
+        node: &Node,
+        series: &str,
+        expected: Option<f64>,
+    ) -> Result<(), LabError> {
         let mut value = None;
         self.await_condition(&format!("`{series}` on {}", node.name()), || {
             value = node.metric(series).ok().flatten();
-            if expected.is_some() { value == expected } else { value > Some(0.0) }
+            if expected.is_some() {
+                value == expected
+            } else {
+                value > Some(0.0)
+            }
         })?;
-        print_result(&format!("{}  {series} {}", node.name(), value.unwrap_or_default()));
+        print_result(&format!(
+            "{}  {series} {}",
+            node.name(),
+            value.unwrap_or_default()
+        ));
         Ok(())
     }
 
@@ -175,28 +238,44 @@ impl Demo<'_> {
         self.await_condition("the web servers to answer in turn", || {
             let mut exchanges = client.exchanges(since);
             exchanges.sort_by_key(|exchange| exchange.started);
-            let names: Vec<&str> =
-                exchanges.iter().filter_map(|exchange| exchange.outcome.as_deref().ok()).collect();
-            let turns = names.windows(ANSWERS.max(2 * servers)).find(|names| are_turns(names, servers));
-            turns.map(|names| found = names[..ANSWERS].join(" ")).is_some()
+            let names: Vec<&str> = exchanges
+                .iter()
+                .filter_map(|exchange| exchange.outcome.as_deref().ok())
+                .collect();
+            let turns = names
+                .windows(ANSWERS.max(2 * servers))
+                .find(|names| are_turns(names, servers));
+            turns
+                .map(|names| found = names[..ANSWERS].join(" "))
+                .is_some()
         })?;
         Ok(found)
     }
 
-    /// Waits until `node` answers for the VIP and serves the client. Returns the longest time without an answer in milliseconds.
-    fn await_takeover(&self, node: &str, client: &Client, began: Instant) -> Result<u128, LabError> {
+    /// Waits until `node` answers for the VIP and serves the client. Returns the longest time
+    /// without an answer in milliseconds.
+    fn await_takeover(
+        &self,
+        node: &str,
+        client: &Client,
+        began: Instant,
+    ) -> Result<u128, LabError> {
         self.await_holder(node)?;
         let since = Instant::now();
-        self.lab.wait_for(&format!("an answer through {node}"), OBSERVATION_TIMEOUT, || {
-            client.answered_since(since)
-        })?;
+        self.lab.wait_for(
+            &format!("an answer through {node}"),
+            OBSERVATION_TIMEOUT,
+            || client.answered_since(since),
+        )?;
         Ok(client.gap(began).as_millis())
     }
 
     fn await_holder(&self, node: &str) -> Result<(), LabError> {
-        self.lab.wait_for(&format!("{node} to hold the VIP"), OBSERVATION_TIMEOUT, || {
-            self.monitor.holder().as_deref() == Some(node)
-        })
+        self.lab.wait_for(
+            &format!("{node} to hold the VIP"),
+            OBSERVATION_TIMEOUT,
+            || self.monitor.holder().as_deref() == Some(node),
+        )
     }
 
     /// Waits until the status of each node has met the condition.
@@ -208,7 +287,11 @@ impl Demo<'_> {
         })
     }
 
-    fn await_condition(&self, what: &str, mut condition: impl FnMut() -> bool) -> Result<(), LabError> {
+    fn await_condition(
+        &self,
+        what: &str,
+        mut condition: impl FnMut() -> bool,
+    ) -> Result<(), LabError> {
         self.lab.wait_for(what, OBSERVATION_TIMEOUT, || {
             let is_met = condition();
             if !is_met {
@@ -265,7 +348,11 @@ mod tests {
             ("a a a", 1, true),
             ("a b a", 1, false),
         ] {
-            assert_eq!(are_turns(&names.split(' ').collect::<Vec<_>>(), servers), expected, "{names}");
+            assert_eq!(
+                are_turns(&names.split(' ').collect::<Vec<_>>(), servers),
+                expected,
+                "{names}"
+            );
         }
     }
 }

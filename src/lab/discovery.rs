@@ -24,12 +24,24 @@ impl Advertisement {
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let (_, rest) = bytes.split_at_checked(12)?;
         let packet = rest.strip_prefix(&IPV6.to_be_bytes())?;
-        let address = |at: usize| packet.get(at..at + 16)?.first_chunk::<16>().map(|a| Ipv6Addr::from(*a));
-        if *packet.get(6)? != ICMPV6 || *packet.get(40)? != ADVERTISEMENT || packet.get(64..66)? != [2, 1] {
+        let address = |at: usize| {
+            packet
+                .get(at..at + 16)?
+                .first_chunk::<16>()
+                .map(|a| Ipv6Addr::from(*a))
+        };
+        if *packet.get(6)? != ICMPV6
+            || *packet.get(40)? != ADVERTISEMENT
+            || packet.get(64..66)? != [2, 1]
+        {
             return None;
         }
         let mac = *packet.get(66..72)?.first_chunk::<6>()?;
-        Some(Self { to: address(24)?, target: address(48)?, mac })
+        Some(Self {
+            to: address(24)?,
+            target: address(48)?,
+            mac,
+        })
     }
 }
 
@@ -43,7 +55,13 @@ pub(super) fn request(mac: Mac, sender: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     icmp.extend([1, 1]);
     icmp.extend(mac);
     let length = icmp.len() as u8;
-    let pseudo: Vec<u8> = [&sender.octets()[..], &group, &[0, 0, 0, length, 0, 0, 0, ICMPV6], &icmp].concat();
+    let pseudo: Vec<u8> = [
+        &sender.octets()[..],
+        &group,
+        &[0, 0, 0, length, 0, 0, 0, ICMPV6],
+        &icmp,
+    ]
+    .concat();
     icmp[2..4].copy_from_slice(&ones_complement(&pseudo).to_be_bytes());
 
     let mut frame = vec![0x33, 0x33, 0xff, a, b, c];
@@ -58,7 +76,9 @@ pub(super) fn request(mac: Mac, sender: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
 
 /// The checksum of an even number of bytes.
 fn ones_complement(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks_exact(2).map(|word| u16::from_be_bytes([word[0], word[1]]));
+    let words = bytes
+        .chunks_exact(2)
+        .map(|word| u16::from_be_bytes([word[0], word[1]]));
     !words.fold(0u16, |sum, word| {
         let (sum, carried) = sum.overflowing_add(word);
         sum + u16::from(carried)
@@ -89,7 +109,11 @@ mod tests {
         frame[14 + 24..14 + 40].copy_from_slice(&ALL_NODES.octets());
         frame[54] = ADVERTISEMENT;
         frame[14 + 64] = 2;
-        let read = Advertisement { to: ALL_NODES, target: VIP, mac: MONITOR };
+        let read = Advertisement {
+            to: ALL_NODES,
+            target: VIP,
+            mac: MONITOR,
+        };
         assert_eq!(Advertisement::read(&frame), Some(read));
         assert!((0..frame.len()).all(|length| Advertisement::read(&frame[..length]).is_none()));
     }

@@ -12,5 +12,9 @@ pub fn is_emulated() -> bool {
 
 /// The time between two requests or polls on this machine: at least 100 ms in an emulated one.
 pub(super) fn paced(interval: Duration) -> Duration {
-    if is_emulated() { interval.max(Duration::from_millis(100)) } else { interval }
+    if is_emulated() {
+        interval.max(Duration::from_millis(100))
+    } else {
+        interval
+    }
 }

@@ -32,7 +32,10 @@ pub(super) fn get(socket: &Path, path: &str) -> io::Result<Answer> {
 fn parse(answer: &str) -> Option<Answer> {
     let (head, body) = answer.strip_prefix("HTTP/1.")?.split_once("\r\n\r\n")?;
     let status = head.split_whitespace().nth(1)?.parse().ok()?;
-    Some(Answer { status, body: body.into() })
+    Some(Answer {
+        status,
+        body: body.into(),
+    })
 }
 
 #[cfg(test)]
@@ -42,12 +45,24 @@ mod tests {
     #[test]
     fn a_response_has_a_status_and_a_body() {
         let answer = parse("HTTP/1.1 503 Service Unavailable\r\nA: b\r\n\r\n{}\r\n\r\n").unwrap();
-        assert_eq!(answer, Answer { status: 503, body: "{}\r\n\r\n".into() });
+        assert_eq!(
+            answer,
+            Answer {
+                status: 503,
+                body: "{}\r\n\r\n".into()
+            }
+        );
     }
 
     #[test]
     fn an_invalid_response_is_refused() {
-        for text in ["", "HTTP/1.1 200 OK\r\n", "\r\n\r\n", "FTP/1.1 200 OK\r\n\r\n", "HTTP/1.0 x\r\n\r\n"] {
+        for text in [
+            "",
+            "HTTP/1.1 200 OK\r\n",
+            "\r\n\r\n",
+            "FTP/1.1 200 OK\r\n\r\n",
+            "HTTP/1.0 x\r\n\r\n",
+        ] {
             assert_eq!(parse(text), None, "{text:?}");
         }
     }

@@ -1,5 +1,5 @@
-//! A whole cluster on one machine, without root: nodes, web servers and a client, each in its own network namespace, on
-//! one virtual switch. `chinthe lab` and the end-to-end tests use it.
+//! A whole cluster on one machine, without root: nodes, web servers and a client, each in its own
+//! network namespace, on one virtual switch. `chinthe lab` and the end-to-end tests use it.
 //!
 //! ```text
 //!   192.168.56.0/24      .21     .22        .11      .12        .100      .101
@@ -8,9 +8,10 @@
 //!                                        switch, hub .1 ── port forward ── 127.0.0.1:8080 of the host
 //! ```
 //!
-//! [`enter`] creates the sandbox, [`Lab`] the cluster in it. A [`Node`] runs the real daemon and can cause its failures, from
-//! a killed process to a power loss. A [`Client`] measures gaps in the service, an [`ArpMonitor`] records which machines
-//! answer for the VIP. The kernel removes everything with the sandbox's namespaces, however the lab ends.
+//! [`enter`] creates the sandbox, [`Lab`] the cluster in it. A [`Node`] runs the real daemon and
+//! can cause its failures, from a killed process to a power loss. A [`Client`] measures gaps in the
+//! service, an [`ArpMonitor`] records which machines answer for the VIP. The kernel removes
+//! everything with the sandbox's namespaces, however the lab ends.
 
 #![allow(
     clippy::print_stdout,
@@ -67,7 +68,8 @@ pub use web::Web;
 /// An error in a lab.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// The process has several threads. Only a process with one thread can change its user namespace.
+    /// The process has several threads. Only a process with one thread can change its user
+    /// namespace.
     #[error("the lab has to start before the program's first thread")]
     Threads,
     /// More machines than the network has addresses for.
@@ -110,7 +112,10 @@ pub enum LabError {
 impl LabError {
     /// Converts the error of a system call, for `map_err`.
     fn system(doing: &str) -> impl Fn(io::Error) -> Self + Copy {
-        move |source| Self::System { doing: doing.into(), source }
+        move |source| Self::System {
+            doing: doing.into(),
+            source,
+        }
     }
 
     fn timed_out(what: &str, after: Duration) -> Self {

@@ -24,12 +24,17 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn new(name: &str) -> Self {
-        Self { path: Path::new(LOGS).join(format!("{name}.log")) }
+        Self {
+            path: Path::new(LOGS).join(format!("{name}.log")),
+        }
     }
 
     /// Starts writing everything from `pipe` to the log, until the pipe is closed.
     pub(super) fn copy_from(&self, mut pipe: PipeReader) -> Result<(), LabError> {
-        let failed = |source| LabError::System { doing: format!("keep {}", self.path.display()), source };
+        let failed = |source| LabError::System {
+            doing: format!("keep {}", self.path.display()),
+            source,
+        };
         let mut file = self.open().map_err(failed)?;
         let log = self.clone();
         let write = move || {
@@ -46,30 +51,45 @@ impl Log {
             }
             log.note("ended");
         };
-        thread::Builder::new().name("lab-log".into()).spawn(write).map_err(failed)?;
+        thread::Builder::new()
+            .name("lab-log".into())
+            .spawn(write)
+            .map_err(failed)?;
         Ok(())
     }
 
     /// Adds a line by the lab itself.
     pub(super) fn note(&self, text: &str) {
         // Only informative, so errors are ignored.
-        let _ = self.open().and_then(|mut file| writeln!(file, "--- {text}"));
+        let _ = self
+            .open()
+            .and_then(|mut file| writeln!(file, "--- {text}"));
     }
 
     fn open(&self) -> io::Result<File> {
-        OpenOptions::new().create(true).append(true).open(&self.path)
+        OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.path)
     }
 }
 
 /// Prints the end of every daemon's log.
 pub fn show_logs(to: &mut impl Write) -> io::Result<()> {
-    let mut files: Vec<PathBuf> = fs::read_dir(LOGS)?.flatten().map(|entry| entry.path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(LOGS)?
+        .flatten()
+        .map(|entry| entry.path())
+        .collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
     files.sort();
     for file in files {
         let text = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        writeln!(to, "==> {} <==", file.file_name().unwrap_or_default().to_string_lossy())?;
+        writeln!(
+            to,
+            "==> {} <==",
+            file.file_name().unwrap_or_default().to_string_lossy()
+        )?;
         for line in &lines[lines.len().saturating_sub(TAIL)..] {
             writeln!(to, "{line}")?;
         }

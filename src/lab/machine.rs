@@ -35,7 +35,8 @@ pub(super) const fn address(host: u8) -> Ipv4Addr {
 /// The prefix length of the machines' IPv6 network, `fd56::/64`.
 pub(super) const PREFIX_IPV6: u8 = 64;
 
-/// The IPv6 address of the machine with this IPv4 address. It looks alike: `fd56::21` for 192.168.56.21.
+/// The IPv6 address of the machine with this IPv4 address. It looks alike: `fd56::21` for
+/// 192.168.56.21.
 pub(super) fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let [.., host] = address.octets();
     let (hundreds, tens, ones) = (host / 100, host / 10 % 10, host % 10);
@@ -91,12 +92,17 @@ impl Switch {
         }
         links.add_address(Self::NAME, hub.into(), PREFIX)?;
         links.add_address(Self::NAME, ipv6(hub).into(), PREFIX_IPV6)?;
-        Ok(Self { links, runtime, permanent })
+        Ok(Self {
+            links,
+            runtime,
+            permanent,
+        })
     }
 }
 
 impl Machine {
-    /// Creates a machine and connects it. It gets a directory in `folder`, which it sees as `/run/chinthe`.
+    /// Creates a machine and connects it. It gets a directory in `folder`, which it sees as
+    /// `/run/chinthe`.
     pub(super) fn create(
         name: &str,
         address: Ipv4Addr,
@@ -105,7 +111,13 @@ impl Machine {
     ) -> Result<Self, LabError> {
         let run = folder.join(name);
         let inside = Inside::boot(name, address, &run, switch)?;
-        Ok(Self { name: name.into(), address, switch: Rc::clone(switch), run, inside: RefCell::new(inside) })
+        Ok(Self {
+            name: name.into(),
+            address,
+            switch: Rc::clone(switch),
+            run,
+            inside: RefCell::new(inside),
+        })
     }
 
     /// The machine's name.
@@ -144,7 +156,8 @@ impl Machine {
         let mut command = Command::new(program);
         command.stdin(Stdio::null());
         let space = self.namespace();
-        // SAFETY: between fork and exec only two setns(2) calls are made; nothing is allocated or locked.
+        // SAFETY: between fork and exec only two setns(2) calls are made; nothing is allocated or
+        // locked.
         unsafe { command.pre_exec(move || space.enter()) };
         command
     }
@@ -166,32 +179,50 @@ impl Machine {
 
     /// Adds an address to the interface.
     pub fn add_address(&self, address: impl Into<IpAddr>, prefix: u8) -> Result<(), LabError> {
-        self.inside.borrow().links.add_address(INTERFACE, address.into(), prefix)
+        self.inside
+            .borrow()
+            .links
+            .add_address(INTERFACE, address.into(), prefix)
     }
 
     /// Removes an address from the interface, if it is there.
     pub fn remove_address(&self, address: impl Into<IpAddr>) -> Result<(), LabError> {
-        self.inside.borrow().links.remove_address(INTERFACE, address.into())
+        self.inside
+            .borrow()
+            .links
+            .remove_address(INTERFACE, address.into())
     }
 
     /// Makes the kernel reject packets to `peer` with "host unreachable".
     pub fn reject_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.add_unreachable_route(peer.address)
+        self.inside
+            .borrow()
+            .links
+            .add_unreachable_route(peer.address)
     }
 
     /// Undoes [`reject_packets_to`](Self::reject_packets_to).
     pub fn accept_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.remove_unreachable_route(peer.address)
+        self.inside
+            .borrow()
+            .links
+            .remove_unreachable_route(peer.address)
     }
 
     /// Silently drops unicast packets to `peer`. Broadcast and multicast still arrive.
     pub fn drop_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.add_neighbours(INTERFACE, [(peer.address, UNUSED)])
+        self.inside
+            .borrow()
+            .links
+            .add_neighbours(INTERFACE, [(peer.address, UNUSED)])
     }
 
     /// Undoes [`drop_packets_to`](Self::drop_packets_to).
     pub fn restore_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.remove_neighbour(INTERFACE, peer.address)
+        self.inside
+            .borrow()
+            .links
+            .remove_neighbour(INTERFACE, peer.address)
     }
 
     /// Isolates the machine or ends this. Isolated machines reach all others, but not each other.
@@ -199,24 +230,36 @@ impl Machine {
         self.switch.links.isolate(&self.name, isolated)
     }
 
-    /// Connects the machine to the second switch, which has no connection to the first one, or back.
+    /// Connects the machine to the second switch, which has no connection to the first one, or
+    /// back.
     pub fn cut_off(&self, cut_off: bool) -> Result<(), LabError> {
-        let switch = if cut_off { Switch::ISLAND } else { Switch::NAME };
+        let switch = if cut_off {
+            Switch::ISLAND
+        } else {
+            Switch::NAME
+        };
         self.switch.links.attach(&self.name, switch)
     }
 
-    /// Removes the interface with its addresses and routes, as a power loss does. [`boot`](Self::boot) and
-    /// [`restore_interface`](Self::restore_interface) bring it back.
+    /// Removes the interface with its addresses and routes, as a power loss does.
+    /// [`boot`](Self::boot) and [`restore_interface`](Self::restore_interface) bring it back.
     pub fn remove_interface(&self) -> Result<(), LabError> {
         // First the port, so that no frame leaves while the kernel removes the interface.
         self.switch.links.down(&self.name)?;
         self.switch.links.remove(&self.name)
     }
 
-    /// Adds the interface again after [`remove_interface`](Self::remove_interface), as a restart of the network does.
+    /// Adds the interface again after [`remove_interface`](Self::remove_interface), as a restart of
+    /// the network does.
     pub fn restore_interface(&self) -> Result<(), LabError> {
         let inside = self.inside.borrow();
-        connect(&self.name, self.address, &self.switch, &inside.space, &inside.links)
+        connect(
+            &self.name,
+            self.address,
+            &self.switch,
+            &inside.space,
+            &inside.links,
+        )
     }
 
     /// Renames an interface. It keeps its addresses.
@@ -232,7 +275,9 @@ impl Machine {
     /// Switches IPv6 on or off on the interface. Switched off, it loses its IPv6 addresses.
     pub fn set_ipv6(&self, on: bool) -> Result<(), LabError> {
         let setting = format!("/proc/sys/net/ipv6/conf/{INTERFACE}/disable_ipv6");
-        let set = self.namespace().within(|| fs::write(&setting, if on { "0" } else { "1" }));
+        let set = self
+            .namespace()
+            .within(|| fs::write(&setting, if on { "0" } else { "1" }));
         set.map_err(LabError::system(&format!("write {setting}")))
     }
 
@@ -241,28 +286,44 @@ impl Machine {
         let [a, b, c, d] = self.address.octets();
         let (port, mac) = (self.port_of(name), [0x06, 0, a, b, c, d]);
         let inside = self.inside.borrow();
-        self.switch.links.add_cable(Switch::NAME, &port, name, mac, &inside.space)?;
+        self.switch
+            .links
+            .add_cable(Switch::NAME, &port, name, mac, &inside.space)?;
         inside.links.up(name)
     }
 
-    /// Adds another interface with an address. It is on the second switch, to which [`cut_off`](Self::cut_off) connects
-    /// other machines.
+    /// Adds another interface with an address. It is on the second switch, to which
+    /// [`cut_off`](Self::cut_off) connects other machines.
     pub fn add_second_network(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
         self.add_interface(name)?;
-        self.switch.links.attach(&self.port_of(name), Switch::ISLAND)?;
-        self.inside.borrow().links.add_address(name, address.into(), PREFIX)
+        self.switch
+            .links
+            .attach(&self.port_of(name), Switch::ISLAND)?;
+        self.inside
+            .borrow()
+            .links
+            .add_address(name, address.into(), PREFIX)
     }
 
-    /// Blocks the port of an interface on the second switch, or ends this. The link stays up, but no packet passes.
+    /// Blocks the port of an interface on the second switch, or ends this. The link stays up, but
+    /// no packet passes.
     pub fn block_port(&self, name: &str, blocked: bool) -> Result<(), LabError> {
-        let switch = if blocked { Switch::NOWHERE } else { Switch::ISLAND };
+        let switch = if blocked {
+            Switch::NOWHERE
+        } else {
+            Switch::ISLAND
+        };
         self.switch.links.attach(&self.port_of(name), switch)
     }
 
     /// Pulls the cable of an interface that was added, or plugs it in.
     pub fn set_carrier(&self, name: &str, on: bool) -> Result<(), LabError> {
         let port = self.port_of(name);
-        if on { self.switch.links.up(&port) } else { self.switch.links.down(&port) }
+        if on {
+            self.switch.links.up(&port)
+        } else {
+            self.switch.links.down(&port)
+        }
     }
 
     /// The port of an interface that was added.
@@ -270,25 +331,39 @@ impl Machine {
         format!("{}-{interface}", self.name)
     }
 
-    /// Boots the machine again after [`remove_interface`](Self::remove_interface), with an empty `/run/chinthe`.
+    /// Boots the machine again after [`remove_interface`](Self::remove_interface), with an empty
+    /// `/run/chinthe`.
     pub fn boot(&self) -> Result<(), LabError> {
-        *self.inside.borrow_mut() = Inside::boot(&self.name, self.address, &self.run, &self.switch)?;
+        *self.inside.borrow_mut() =
+            Inside::boot(&self.name, self.address, &self.run, &self.switch)?;
         Ok(())
     }
 
     /// The command that enters the machine from the host, given the lab's process id there.
     pub(super) fn how_to_enter(&self, host_pid: u32, user_namespace: bool) -> String {
         let inside = self.inside.borrow();
-        let (network, mounts) = (inside.space.network.as_raw_fd(), inside.space.mounts.as_raw_fd());
-        let user = if user_namespace { "-U --preserve-credentials " } else { "" };
+        let (network, mounts) = (
+            inside.space.network.as_raw_fd(),
+            inside.space.mounts.as_raw_fd(),
+        );
+        let user = if user_namespace {
+            "-U --preserve-credentials "
+        } else {
+            ""
+        };
         let held = format!("/proc/{host_pid}/fd");
-        format!("nsenter -t {host_pid} {user}-p --net={held}/{network} --mount={held}/{mounts} -- bash")
+        format!(
+            "nsenter -t {host_pid} {user}-p --net={held}/{network} --mount={held}/{mounts} -- bash"
+        )
     }
 }
 
 impl Inside {
     fn boot(name: &str, address: Ipv4Addr, run: &Path, switch: &Switch) -> Result<Self, LabError> {
-        let failed = |source: io::Error| LabError::System { doing: format!("boot {name}"), source };
+        let failed = |source: io::Error| LabError::System {
+            doing: format!("boot {name}"),
+            source,
+        };
         // A boot empties /run.
         match fs::remove_dir_all(run) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed(e)),
@@ -298,7 +373,10 @@ impl Inside {
         let links = Links::open(&switch.runtime, &space)?;
         links.up("lo")?;
         connect(name, address, switch, &space, &links)?;
-        Ok(Self { space: Arc::new(space), links })
+        Ok(Self {
+            space: Arc::new(space),
+            links,
+        })
     }
 }
 
@@ -310,7 +388,9 @@ fn connect(
     space: &Namespace,
     links: &Links,
 ) -> Result<(), LabError> {
-    switch.links.add_cable(Switch::NAME, name, INTERFACE, mac(address), space)?;
+    switch
+        .links
+        .add_cable(Switch::NAME, name, INTERFACE, mac(address), space)?;
     links.add_address(INTERFACE, address.into(), PREFIX)?;
     links.add_address(INTERFACE, ipv6(address).into(), PREFIX_IPV6)?;
     links.up(INTERFACE)?;
@@ -318,7 +398,8 @@ fn connect(
     links.add_neighbours(INTERFACE, others.map(|other| (*other, mac(*other))))
 }
 
-/// A locally administered address that contains the IPv4 address, which helps when reading captures.
+/// A locally administered address that contains the IPv4 address, which helps when reading
+/// captures.
 fn mac(address: Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     [0x02, 0, a, b, c, d]

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkMessage,
+};
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, neighbour::NeighbourState};
 use rtnetlink::{
-    Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
+    Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth,
+    RouteMessageBuilder,
 };
 use tokio::runtime::Runtime;
 
@@ -27,7 +30,8 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A MAC address.
 pub type Mac = [u8; 6];
 
-/// The interfaces of a network namespace. Each call returns after the kernel has applied the change.
+/// The interfaces of a network namespace. Each call returns after the kernel has applied the
+/// change.
 #[derive(Debug)]
 pub(super) struct Links {
     /// Runs the netlink connection during calls.
@@ -44,14 +48,21 @@ impl Links {
             })
             .map_err(LabError::system("open a netlink socket"))?;
         runtime.spawn(connection);
-        Ok(Self { runtime: Arc::clone(runtime), handle })
+        Ok(Self {
+            runtime: Arc::clone(runtime),
+            handle,
+        })
     }
 
-    /// Adds a switch that forwards at once. Without `mac` it would use a port's address, and change it when machines come and go.
+    /// Adds a switch that forwards at once. Without `mac` it would use a port's address, and change
+    /// it when machines come and go.
     pub(super) fn add_bridge(&self, name: &str, mac: Mac) -> Result<(), LabError> {
         let bridge = LinkBridge::new(name).address(mac.to_vec());
         let bridge = bridge.mcast_snooping(false).forward_delay(0).up().build();
-        self.wait(format!("add the bridge {name}"), self.handle.link().add(bridge).execute())
+        self.wait(
+            format!("add the bridge {name}"),
+            self.handle.link().add(bridge).execute(),
+        )
     }
 
     /// Connects a new `port` of the switch `bridge` with a new `interface` in another namespace.
@@ -75,54 +86,95 @@ impl Links {
             .up()
             .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
             .build();
-        self.wait(format!("lay the cable {port}"), self.handle.link().add(veth).execute())
+        self.wait(
+            format!("lay the cable {port}"),
+            self.handle.link().add(veth).execute(),
+        )
     }
 
     /// Removes an interface and the other end of its cable.
     pub(super) fn remove(&self, name: &str) -> Result<(), LabError> {
         let index = self.index(name)?;
-        self.wait(format!("remove {name}"), self.handle.link().del(index).execute())
+        self.wait(
+            format!("remove {name}"),
+            self.handle.link().del(index).execute(),
+        )
     }
 
     pub(super) fn up(&self, name: &str) -> Result<(), LabError> {
         let link = LinkUnspec::new_with_name(name).up().build();
-        self.wait(format!("set {name} up"), self.handle.link().set(link).execute())
+        self.wait(
+            format!("set {name} up"),
+            self.handle.link().set(link).execute(),
+        )
     }
 
     /// Switches an interface off. The other end of its cable loses the carrier.
     pub(super) fn down(&self, name: &str) -> Result<(), LabError> {
         let link = LinkUnspec::new_with_name(name).down().build();
-        self.wait(format!("set {name} down"), self.handle.link().set(link).execute())
+        self.wait(
+            format!("set {name} down"),
+            self.handle.link().set(link).execute(),
+        )
     }
 
     pub(super) fn rename(&self, name: &str, to: &str) -> Result<(), LabError> {
-        let link = LinkMessageBuilder::<LinkUnspec>::new().index(self.index(name)?).name(to).build();
-        self.wait(format!("rename {name} to {to}"), self.handle.link().set(link).execute())
+        let link = LinkMessageBuilder::<LinkUnspec>::new()
+            .index(self.index(name)?)
+            .name(to)
+            .build();
+        self.wait(
+            format!("rename {name} to {to}"),
+            self.handle.link().set(link).execute(),
+        )
     }
 
     pub(super) fn set_mac(&self, name: &str, mac: Mac) -> Result<(), LabError> {
-        let link = LinkUnspec::new_with_name(name).address(mac.to_vec()).build();
-        self.wait(format!("set the MAC address of {name}"), self.handle.link().set(link).execute())
+        let link = LinkUnspec::new_with_name(name)
+            .address(mac.to_vec())
+            .build();
+        self.wait(
+            format!("set the MAC address of {name}"),
+            self.handle.link().set(link).execute(),
+        )
     }
 
     pub(super) fn carrier(&self, name: &str) -> Result<bool, LabError> {
         let link = self.link(name)?;
-        Ok(link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Carrier(1))))
+        Ok(link
+            .attributes
+            .iter()
+            .any(|attribute| matches!(attribute, LinkAttribute::Carrier(1))))
     }
 
     /// Isolates a port of the switch: it no longer reaches other isolated ports.
     pub(super) fn isolate(&self, port: &str, isolated: bool) -> Result<(), LabError> {
-        let message = LinkBridgePort::new(self.index(port)?).isolated(isolated).build();
-        self.wait(format!("isolate {port}"), self.handle.link().set_port(message).execute())
+        let message = LinkBridgePort::new(self.index(port)?)
+            .isolated(isolated)
+            .build();
+        self.wait(
+            format!("isolate {port}"),
+            self.handle.link().set_port(message).execute(),
+        )
     }
 
     /// Moves a port to the switch `bridge`.
     pub(super) fn attach(&self, port: &str, bridge: &str) -> Result<(), LabError> {
-        let link = LinkUnspec::new_with_name(port).controller(self.index(bridge)?).build();
-        self.wait(format!("move {port} to {bridge}"), self.handle.link().set(link).execute())
+        let link = LinkUnspec::new_with_name(port)
+            .controller(self.index(bridge)?)
+            .build();
+        self.wait(
+            format!("move {port} to {bridge}"),
+            self.handle.link().set(link).execute(),
+        )
     }
 
-    pub(super) fn add_address(&self, name: &str, address: IpAddr, prefix: u8) -> Result<(), LabError> {
+    pub(super) fn add_address(
+        &self,
+        name: &str,
+        address: IpAddr,
+        prefix: u8,
+    ) -> Result<(), LabError> {
         let index = self.index(name)?;
         let mut request = self.handle.address().add(index, address, prefix);
         if address.is_ipv6() {
@@ -130,7 +182,8 @@ impl Links {
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
         self.wait(format!("add {address} to {name}"), request.execute())?;
-        // The kernel adds the route of an IPv6 address later, in a queue that all namespaces share. Packets are lost until then.
+        // The kernel adds the route of an IPv6 address later, in a queue that all namespaces share.
+        // Packets are lost until then.
         if address.is_ipv6() && self.link(name)?.header.flags.contains(LinkFlags::Running) {
             holds_within(ADDRESS_TIMEOUT, || self.is_local(address));
         }
@@ -139,10 +192,13 @@ impl Links {
 
     /// Whether the kernel delivers packets for `address` to this machine.
     fn is_local(&self, address: IpAddr) -> bool {
-        let Ok(query) = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, 128) else {
+        let Ok(query) = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, 128)
+        else {
             return false;
         };
-        let route = self.runtime.block_on(self.handle.route().get(query.build()).execute().try_next());
+        let route = self
+            .runtime
+            .block_on(self.handle.route().get(query.build()).execute().try_next());
         route.is_ok_and(|route| route.is_some_and(|route| route.header.kind == RouteType::Local))
     }
 
@@ -150,8 +206,11 @@ impl Links {
         let index = self.index(name)?;
         let addresses = self.handle.address();
         self.wait(format!("remove {address} from {name}"), async {
-            let mut found =
-                addresses.get().set_link_index_filter(index).set_address_filter(address).execute();
+            let mut found = addresses
+                .get()
+                .set_link_index_filter(index)
+                .set_address_filter(address)
+                .execute();
             while let Some(message) = found.try_next().await? {
                 addresses.del(message).execute().await?;
             }
@@ -166,7 +225,10 @@ impl Links {
     }
 
     pub(super) fn remove_unreachable_route(&self, address: Ipv4Addr) -> Result<(), LabError> {
-        self.wait(format!("accept {address}"), self.handle.route().del(unreachable(address)).execute())
+        self.wait(
+            format!("accept {address}"),
+            self.handle.route().del(unreachable(address)).execute(),
+        )
     }
 
     /// Adds permanent entries to the neighbour table.
@@ -177,8 +239,11 @@ impl Links {
     ) -> Result<(), LabError> {
         let index = self.index(name)?;
         neighbours.into_iter().try_for_each(|(address, mac)| {
-            let request =
-                self.handle.neighbours().add(index, address.into()).state(NeighbourState::Permanent);
+            let request = self
+                .handle
+                .neighbours()
+                .add(index, address.into())
+                .state(NeighbourState::Permanent);
             self.wait(
                 format!("add the neighbour {address}"),
                 request.link_layer_address(&mac).replace().execute(),
@@ -190,8 +255,15 @@ impl Links {
         let mut entry = NeighbourMessage::default();
         entry.header.family = AddressFamily::Inet;
         entry.header.ifindex = self.index(name)?;
-        entry.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(address)));
-        self.wait(format!("redirect {address}"), self.handle.neighbours().del(entry).execute())
+        entry
+            .attributes
+            .push(NeighbourAttribute::Destination(NeighbourAddress::Inet(
+                address,
+            )));
+        self.wait(
+            format!("redirect {address}"),
+            self.handle.neighbours().del(entry).execute(),
+        )
     }
 
     fn index(&self, name: &str) -> Result<u32, LabError> {
@@ -201,7 +273,10 @@ impl Links {
     fn link(&self, name: &str) -> Result<LinkMessage, LabError> {
         let doing = format!("look up {name}");
         let mut found = self.handle.link().get().match_name(name).execute();
-        let missing = LabError::System { doing: doing.clone(), source: io::ErrorKind::NotFound.into() };
+        let missing = LabError::System {
+            doing: doing.clone(),
+            source: io::ErrorKind::NotFound.into(),
+        };
         self.wait(doing, found.try_next())?.ok_or(missing)
     }
 

@@ -27,7 +27,8 @@ const PROCESS_NAME: &str = "chinthe";
 /// The time limit for a daemon that waits for open connections before it stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A function that prepares a node's host. It runs at the start of the lab, and before each start of the daemon.
+/// A function that prepares a node's host. It runs at the start of the lab, and before each start
+/// of the daemon.
 pub type PrepareHost = fn(&Node) -> Result<(), LabError>;
 
 /// The settings for starting a daemon.
@@ -54,7 +55,13 @@ pub struct Node {
 
 impl Node {
     pub(super) fn new(machine: Machine, launch: Launch, log: Log) -> Self {
-        Self { machine, launch, log, process: RefCell::new(None), stopping: Cell::new(false) }
+        Self {
+            machine,
+            launch,
+            log,
+            process: RefCell::new(None),
+            stopping: Cell::new(false),
+        }
     }
 
     /// The node's name.
@@ -82,16 +89,25 @@ impl Node {
         let mut command = self.machine.command(&self.launch.program);
         command
             .env("CHINTHE_SECRET_FILE", &self.launch.secret)
-            .envs(self.launch.environment.iter().map(|(name, value)| (name, value)));
+            .envs(
+                self.launch
+                    .environment
+                    .iter()
+                    .map(|(name, value)| (name, value)),
+            );
         command
     }
 
-    /// Starts the daemon with `chinthe run --config FILE --node NAME`. Waits for a daemon that is stopping. An error if one
-    /// already runs.
+    /// Starts the daemon with `chinthe run --config FILE --node NAME`. Waits for a daemon that is
+    /// stopping. An error if one already runs.
     pub fn start(&self) -> Result<(), LabError> {
         self.start_with(|command| {
             command
-                .args(["run".as_ref(), "--config".as_ref(), self.launch.config.as_os_str()])
+                .args([
+                    "run".as_ref(),
+                    "--config".as_ref(),
+                    self.launch.config.as_os_str(),
+                ])
                 .args(["--node", self.name()]);
         })
     }
@@ -102,9 +118,14 @@ impl Node {
             self.wait_exit(STOP_TIMEOUT)?;
         }
         if self.launcher().is_ok() {
-            return Err(LabError::Running { node: self.name().into() });
+            return Err(LabError::Running {
+                node: self.name().into(),
+            });
         }
-        let failed = |source: io::Error| LabError::System { doing: format!("start {}", self.name()), source };
+        let failed = |source: io::Error| LabError::System {
+            doing: format!("start {}", self.name()),
+            source,
+        };
         (self.launch.prepare_host)(self)?;
         self.allow_forwarding().map_err(failed)?;
         let (reader, writer) = io::pipe().map_err(failed)?;
@@ -117,7 +138,8 @@ impl Node {
         arrange(&mut command);
         self.log.note("started");
         let child = command.spawn().map_err(failed)?;
-        // The command has the pipe's writing end. Without it, the log ends when daemon and guard end.
+        // The command has the pipe's writing end. Without it, the log ends when daemon and guard
+        // end.
         drop(command);
         self.log.copy_from(reader)?;
         *self.process.borrow_mut() = Some(child);
@@ -126,8 +148,14 @@ impl Node {
 
     /// Does what the operator has to do for `forward = "kernel"`.
     fn allow_forwarding(&self) -> io::Result<()> {
-        let Ok((config, _)) = config::load(&self.launch.config) else { return Ok(()) };
-        if config.services.iter().all(|service| service.forward == Forward::Proxy) {
+        let Ok((config, _)) = config::load(&self.launch.config) else {
+            return Ok(());
+        };
+        if config
+            .services
+            .iter()
+            .all(|service| service.forward == Forward::Proxy)
+        {
             return Ok(());
         }
         self.machine().namespace().within(|| {
@@ -139,7 +167,10 @@ impl Node {
     /// The process id of the launcher: the process that was started. An error if it doesn't run.
     pub fn launcher(&self) -> Result<Pid, LabError> {
         let mut process = self.process.borrow_mut();
-        match process.as_mut().map(|child| (child.try_wait(), Pid::from_child(child))) {
+        match process
+            .as_mut()
+            .map(|child| (child.try_wait(), Pid::from_child(child)))
+        {
             Some((Ok(None), pid)) => Ok(pid),
             Some((Ok(Some(_)) | Err(_), _)) | None => Err(self.not_running()),
         }
@@ -160,17 +191,23 @@ impl Node {
         self.child("forwarder")
     }
 
-    /// All processes on the machine with this role (`run`, `daemon`, `guard`, `forwarder`), also those without a launcher.
+    /// All processes on the machine with this role (`run`, `daemon`, `guard`, `forwarder`), also
+    /// those without a launcher.
     pub fn processes(&self, role: &str) -> Vec<Pid> {
         let all = processes::in_network(&self.machine.namespace());
-        all.into_iter().filter(|process| processes::has_argument(*process, role)).collect()
+        all.into_iter()
+            .filter(|process| processes::has_argument(*process, role))
+            .collect()
     }
 
-    /// The launcher's youngest child process with this role. It can take a moment until it is started.
+    /// The launcher's youngest child process with this role. It can take a moment until it is
+    /// started.
     fn child(&self, role: &str) -> Result<Pid, LabError> {
         let launcher = self.launcher()?;
         let found = found_within(Duration::from_secs(1), || {
-            processes::children(launcher).into_iter().rfind(|child| processes::has_argument(*child, role))
+            processes::children(launcher)
+                .into_iter()
+                .rfind(|child| processes::has_argument(*child, role))
         });
         found.ok_or_else(|| LabError::Other(format!("the {role} of {} doesn't run", self.name())))
     }
@@ -219,7 +256,10 @@ impl Node {
         if holds_within(limit, || !processes::is_running(daemon)) {
             return Ok(());
         }
-        Err(LabError::timed_out(&format!("the daemon of {} to end", self.name()), limit))
+        Err(LabError::timed_out(
+            &format!("the daemon of {} to end", self.name()),
+            limit,
+        ))
     }
 
     /// Stops the daemon with `SIGSTOP`, as if it hangs.
@@ -254,7 +294,9 @@ impl Node {
     pub fn is_named(&self) -> Result<bool, LabError> {
         let name = |pid: Pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         let pids = [self.daemon()?, self.guard()?];
-        Ok(pids.into_iter().all(|pid| name(pid).trim_end() == PROCESS_NAME))
+        Ok(pids
+            .into_iter()
+            .all(|pid| name(pid).trim_end() == PROCESS_NAME))
     }
 
     /// The daemon's status as JSON.
@@ -271,10 +313,13 @@ impl Node {
         self.get("/metrics")
     }
 
-    /// The value of a series, written as in the text: `chinthe_vip_active{vip="vi_1"}`. `None` if it doesn't exist.
+    /// The value of a series, written as in the text: `chinthe_vip_active{vip="vi_1"}`. `None` if
+    /// it doesn't exist.
     pub fn metric(&self, series: &str) -> Result<Option<f64>, LabError> {
         let text = self.metrics()?;
-        let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         Ok(value.and_then(|value| value.trim().parse().ok()))
     }
 
@@ -285,17 +330,24 @@ impl Node {
 
     /// The body of the daemon's answer to `GET path`. An error if the status is not 200.
     pub fn get(&self, path: &str) -> Result<String, LabError> {
-        let refused = |problem| LabError::Answer { node: self.name().into(), problem };
-        let answer =
-            http::get(&self.admin_socket(), path).map_err(|e| refused(format!("GET {path}: {e}")))?;
+        let refused = |problem| LabError::Answer {
+            node: self.name().into(),
+            problem,
+        };
+        let answer = http::get(&self.admin_socket(), path)
+            .map_err(|e| refused(format!("GET {path}: {e}")))?;
         if answer.status == 200 {
             Ok(answer.body)
         } else {
-            Err(refused(format!("GET {path}: status {}: {}", answer.status, answer.body)))
+            Err(refused(format!(
+                "GET {path}: status {}: {}",
+                answer.status, answer.body
+            )))
         }
     }
 
-    /// Switches the machine off: removes its interface and kills its processes. An error if it is already off.
+    /// Switches the machine off: removes its interface and kills its processes. An error if it is
+    /// already off.
     pub fn power_off(&self) -> Result<(), LabError> {
         self.machine.remove_interface()?;
         // First the launcher, or it would start another daemon.
@@ -308,7 +360,11 @@ impl Node {
         }
         self.log.note("power off");
         let started = self.process.borrow().is_some();
-        if started { self.wait_exit(Duration::from_secs(5)).map(drop) } else { Ok(()) }
+        if started {
+            self.wait_exit(Duration::from_secs(5)).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Switches the machine on and starts the daemon.
@@ -324,7 +380,9 @@ impl Node {
 
     /// The text of the daemon's log. The oldest part may be missing.
     pub fn log_text(&self) -> String {
-        fs::read(&self.log.path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default()
+        fs::read(&self.log.path)
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
+            .unwrap_or_default()
     }
 
     fn signal(&self, process: Pid, signal: Signal) -> Result<(), LabError> {

@@ -20,7 +20,8 @@ const MOST_CONNECTIONS: usize = 256;
 /// The time limit for a connect to the VIP: longer than any takeover.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts a thread that forwards connections from `listener` to `target`, and calls `end` on `SIGTERM`, `SIGINT` or `SIGHUP`.
+/// Starts a thread that forwards connections from `listener` to `target`, and calls `end` on
+/// `SIGTERM`, `SIGINT` or `SIGHUP`.
 ///
 /// The listener was opened in the host's network namespace and stays there.
 pub(super) fn start(
@@ -28,32 +29,49 @@ pub(super) fn start(
     target: SocketAddr,
     end: impl FnOnce() + Send + 'static,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     // Before the thread starts, so that no signal is lost.
     let mut requests = {
         let _context = runtime.enter();
-        [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal)
+        [
+            SignalKind::terminate(),
+            SignalKind::interrupt(),
+            SignalKind::hangup(),
+        ]
+        .map(signal)
     };
     let worker = move || {
         runtime.block_on(async {
             if let Some(listener) = listener {
                 tokio::spawn(forward(listener, move || TcpStream::connect(target)));
             }
-            let waits = requests.iter_mut().flatten().map(|request| Box::pin(request.recv()));
+            let waits = requests
+                .iter_mut()
+                .flatten()
+                .map(|request| Box::pin(request.recv()));
             futures_util::future::select_all(waits).await;
             end();
         });
     };
-    thread::Builder::new().name("lab-forward".into()).spawn(worker)?;
+    thread::Builder::new()
+        .name("lab-forward".into())
+        .spawn(worker)?;
     Ok(())
 }
 
-/// Starts a thread that forwards each connection from `listener` to the first one of the admin sockets that accepts it.
+/// Starts a thread that forwards each connection from `listener` to the first one of the admin
+/// sockets that accepts it.
 pub(super) fn start_page(
     listener: TcpListener,
     sockets: impl Fn() -> Vec<PathBuf> + Send + 'static,
 ) -> io::Result<()> {
-    background::spawn("lab-page", forward(listener, move || connect_to_first(sockets()))).map(drop)
+    background::spawn(
+        "lab-page",
+        forward(listener, move || connect_to_first(sockets())),
+    )
+    .map(drop)
 }
 
 async fn connect_to_first(sockets: Vec<PathBuf>) -> io::Result<UnixStream> {
@@ -70,14 +88,19 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
-    let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
+    let listener = listener
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::TcpListener::from_std(listener));
     let listener = match listener {
         Ok(listener) => listener,
         Err(e) => return eprintln!("error: can't forward connections into the lab: {e}"),
     };
     let permits = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     loop {
-        let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&permits)
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((mut near, _)) => {
                 let connecting = connect();
@@ -89,7 +112,8 @@ where
                     drop(permit);
                 });
             }
-            // Out of file descriptors, or the client is gone: try again when a connection may have ended.
+            // Out of file descriptors, or the client is gone: try again when a connection may have
+            // ended.
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }

@@ -23,7 +23,8 @@ pub(super) fn explain(step: &str, source: &io::Error) -> LabError {
     LabError::Other(format!("{step}: {source}: {cause}\nhint: {hint}"))
 }
 
-/// The kernel settings that can forbid user namespaces; `None` if the kernel doesn't have a setting.
+/// The kernel settings that can forbid user namespaces; `None` if the kernel doesn't have a
+/// setting.
 #[derive(Default)]
 struct Host {
     most_namespaces: Option<u64>,
@@ -67,31 +68,49 @@ mod tests {
     fn every_cause_has_an_explanation_and_a_hint() {
         let plain = Host::default();
         let table = [
-            (&plain, UNSHARE, libc::ENOSPC, "any more", "max_user_namespaces"),
+            (
+                &plain,
+                UNSHARE,
+                libc::ENOSPC,
+                "any more",
+                "max_user_namespaces",
+            ),
             (&plain, UNSHARE, libc::EPERM, "seccomp", "--privileged"),
             (
-                &Host { most_namespaces: Some(0), ..Host::default() },
+                &Host {
+                    most_namespaces: Some(0),
+                    ..Host::default()
+                },
                 UNSHARE,
                 libc::EPERM,
                 "any more",
                 "max_user_namespaces",
             ),
             (
-                &Host { clone_allowed: Some(0), ..Host::default() },
+                &Host {
+                    clone_allowed: Some(0),
+                    ..Host::default()
+                },
                 UNSHARE,
                 libc::EPERM,
                 "root",
                 "unprivileged_userns_clone=1",
             ),
             (
-                &Host { apparmor_restricts: Some(1), ..Host::default() },
+                &Host {
+                    apparmor_restricts: Some(1),
+                    ..Host::default()
+                },
                 "write /proc/self/setgroups",
                 libc::EACCES,
                 "AppArmor",
                 "sudo",
             ),
             (
-                &Host { apparmor_restricts: Some(1), ..Host::default() },
+                &Host {
+                    apparmor_restricts: Some(1),
+                    ..Host::default()
+                },
                 "write /proc/self/uid_map",
                 libc::EPERM,
                 "AppArmor",
@@ -100,7 +119,10 @@ mod tests {
         ];
         for (host, step, error, cause, hint) in table {
             let text = host.cause(step, Some(error));
-            assert!(text.0.contains(cause) && text.1.contains(hint), "{step:?} {error}: {text:?}");
+            assert!(
+                text.0.contains(cause) && text.1.contains(hint),
+                "{step:?} {error}: {text:?}"
+            );
         }
     }
 }

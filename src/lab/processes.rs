@@ -11,7 +11,10 @@ use super::namespace::Namespace;
 /// The child processes of `parent`. Ids are those in the sandbox's pid namespace.
 pub(super) fn children(parent: Pid) -> Vec<Pid> {
     let all = all();
-    let Some(parent) = all.iter().find(|process| process.id == parent.as_raw_pid()).map(|p| p.listed_as)
+    let Some(parent) = all
+        .iter()
+        .find(|process| process.id == parent.as_raw_pid())
+        .map(|p| p.listed_as)
     else {
         return Vec::new();
     };
@@ -27,29 +30,44 @@ pub(super) fn in_network(space: &Namespace) -> Vec<Pid> {
     let network = name(format!("/proc/self/fd/{}", space.network.as_raw_fd()).into());
     let mut all = all();
     all.retain(|process| name(format!("/proc/{}/ns/net", process.listed_as).into()) == network);
-    all.iter().filter_map(|process| Pid::from_raw(process.id)).collect()
+    all.iter()
+        .filter_map(|process| Pid::from_raw(process.id))
+        .collect()
 }
 
 /// Whether the process was started with this argument.
 pub(super) fn has_argument(process: Pid, argument: &str) -> bool {
-    let Some(process) = find(process) else { return false };
+    let Some(process) = find(process) else {
+        return false;
+    };
     let line = fs::read(format!("/proc/{}/cmdline", process.listed_as)).unwrap_or_default();
-    line.split(|byte| *byte == 0).any(|word| word == argument.as_bytes())
+    line.split(|byte| *byte == 0)
+        .any(|word| word == argument.as_bytes())
 }
 
-/// Whether a thread of the process still runs. The main thread can end before the others, which keep the sockets open.
+/// Whether a thread of the process still runs. The main thread can end before the others, which
+/// keep the sockets open.
 pub(super) fn is_running(process: Pid) -> bool {
-    let Some(process) = find(process) else { return false };
-    let Ok(threads) = fs::read_dir(format!("/proc/{}/task", process.listed_as)) else { return false };
+    let Some(process) = find(process) else {
+        return false;
+    };
+    let Ok(threads) = fs::read_dir(format!("/proc/{}/task", process.listed_as)) else {
+        return false;
+    };
     threads.flatten().any(|thread| {
         let state = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         // The state follows the name, which is in brackets.
-        state.rsplit(") ").next().is_some_and(|fields| !fields.is_empty() && !fields.starts_with(['Z', 'X']))
+        state
+            .rsplit(") ")
+            .next()
+            .is_some_and(|fields| !fields.is_empty() && !fields.starts_with(['Z', 'X']))
     })
 }
 
 fn find(id: Pid) -> Option<Process> {
-    all().into_iter().find(|process| process.id == id.as_raw_pid())
+    all()
+        .into_iter()
+        .find(|process| process.id == id.as_raw_pid())
 }
 
 struct Process {
@@ -63,7 +81,9 @@ struct Process {
 
 fn all() -> Vec<Process> {
     let own = fs::read_link("/proc/self/ns/pid").ok();
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
     entries
         .flatten()
         .filter_map(|entry| {
@@ -83,5 +103,9 @@ fn read(listed_as: RawPid, folder: &Path) -> Option<Process> {
     let parent = field("PPid:")?.trim().parse().ok()?;
     // The ids from the outermost to the innermost namespace.
     let id = field("NSpid:")?.split_whitespace().last()?.parse().ok()?;
-    Some(Process { listed_as, parent, id })
+    Some(Process {
+        listed_as,
+        parent,
+        id,
+    })
 }

@@ -19,7 +19,8 @@ const FIRST_ANSWER: Duration = Duration::from_secs(1);
 const TAKEOVER: Duration = Duration::from_secs(5);
 /// The time limit for the replication of new connections. It only matters on a slow machine.
 const REPLICATION: Duration = Duration::from_secs(20);
-/// A node's count of its replicas can be this old, and then includes other connections than the new ones.
+/// A node's count of its replicas can be this old, and then includes other connections than the new
+/// ones.
 const COUNT_AGE: Duration = Duration::from_millis(600);
 
 /// A lab with its measuring tools and the effect of the last action.
@@ -44,7 +45,18 @@ impl Runner {
         let monitor = Arc::new(lab.arp_monitor(vip.ip())?);
         let (done_at, holder_before, victim, takeovers) = (began, None, None, Vec::new());
         let (client, sessions) = (None, None);
-        Ok(Self { lab, monitor, client, vip, began, done_at, holder_before, victim, takeovers, sessions })
+        Ok(Self {
+            lab,
+            monitor,
+            client,
+            vip,
+            began,
+            done_at,
+            holder_before,
+            victim,
+            takeovers,
+            sessions,
+        })
     }
 
     /// Runs a whole script and returns a summary in one sentence.
@@ -58,16 +70,24 @@ impl Runner {
             client.finish();
         }
         let survivors = self.sessions.take().map(Sessions::finish);
-        if let Some(Survivors { survived, all, .. }) = survivors.filter(|all| all.survived < all.all) {
-            return Err(LabError::Other(format!("{} of {all} open connections have ended", all - survived)));
+        if let Some(Survivors { survived, all, .. }) =
+            survivors.filter(|all| all.survived < all.all)
+        {
+            return Err(LabError::Other(format!(
+                "{} of {all} open connections have ended",
+                all - survived
+            )));
         }
         self.monitor.check_double_answers()?;
         Ok(self.summary(survivors))
     }
 
-    /// Runs one action while a client sends requests. After a fault of the holder it waits for the takeover and prints it.
+    /// Runs one action while a client sends requests. After a fault of the holder it waits for the
+    /// takeover and prints it.
     pub(super) fn run(&mut self, action: &Action) -> Result<(), LabError> {
-        let client = self.client.insert(self.lab.client(ClientPlan::of(self.vip))?);
+        let client = self
+            .client
+            .insert(self.lab.client(ClientPlan::of(self.vip))?);
         // A gap is measured from the last answer, so there has to be one.
         holds_within(FIRST_ANSWER, || client.total().answered() > 0);
         let outcome = self.perform(action).and_then(|()| match action {
@@ -83,17 +103,30 @@ impl Runner {
 
     /// The VIP's holder, else a node that runs.
     pub(super) fn node_for_commands(&self) -> Result<&Node, LabError> {
-        let running = self.lab.nodes().iter().find(|node| node.daemon().is_ok()).map_or("ha1", Node::name);
-        self.lab.node(self.monitor.holder().as_deref().unwrap_or(running))
+        let running = self
+            .lab
+            .nodes()
+            .iter()
+            .find(|node| node.daemon().is_ok())
+            .map_or("ha1", Node::name);
+        self.lab
+            .node(self.monitor.holder().as_deref().unwrap_or(running))
     }
 
     /// Runs a command of chinthe, and prints its output and the effect on the client.
     fn run_command(&mut self, verb: &str, arguments: &[String]) -> Result<(), LabError> {
-        let mut words = arguments.iter().map(|word| self.resolve(word)).collect::<Result<Vec<_>, _>>()?;
+        let mut words = arguments
+            .iter()
+            .map(|word| self.resolve(word))
+            .collect::<Result<Vec<_>, _>>()?;
         let first = words.first().cloned().unwrap_or_default();
         let is_node = self.lab.node(&first).is_ok();
         if verb == "move" && (is_node || first == "--home") {
-            words.insert(0, self.vip_status(self.node_for_commands()?, "name")?.unwrap_or_default());
+            words.insert(
+                0,
+                self.vip_status(self.node_for_commands()?, "name")?
+                    .unwrap_or_default(),
+            );
         } else if is_node {
             words.insert(0, "--node".into());
         } else if self.lab.web(&first).is_ok() {
@@ -101,8 +134,18 @@ impl Runner {
         }
         self.record_action_on(&first);
         let node = self.node_for_commands()?;
-        self.print(&format!("on {}: chinthe {verb} {}", node.name(), words.join(" ")));
-        let output = node.command().arg(verb).args(&words).arg("--config").arg(node.config()).output();
+        self.print(&format!(
+            "on {}: chinthe {verb} {}",
+            node.name(),
+            words.join(" ")
+        ));
+        let output = node
+            .command()
+            .arg(verb)
+            .args(&words)
+            .arg("--config")
+            .arg(node.config())
+            .output();
         let output = output.map_err(LabError::system(&format!("run `chinthe {verb}`")))?;
         for line in String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).lines() {
             self.print(&format!("  {line}"));
@@ -113,10 +156,13 @@ impl Runner {
                 problem: format!("`chinthe {verb}` has failed"),
             });
         }
-        if let Some(new) =
-            self.vip_status(node, "holder")?.filter(|new| self.holder_before.as_ref() != Some(new))
+        if let Some(new) = self
+            .vip_status(node, "holder")?
+            .filter(|new| self.holder_before.as_ref() != Some(new))
         {
-            self.await_holder(&format!("{new} to hold the VIP"), TAKEOVER, |holder| holder == new)?;
+            self.await_holder(&format!("{new} to hold the VIP"), TAKEOVER, |holder| {
+                holder == new
+            })?;
         }
         Ok(())
     }
@@ -128,7 +174,11 @@ impl Runner {
             address.as_str().and_then(|text| text.split('/').next()) == Some(&ip)
         };
         let mut vips = status["vips"].as_array().into_iter().flatten();
-        let vip = vips.find(|vip| vip["addresses"].as_array().is_some_and(|all| all.iter().any(is_target)));
+        let vip = vips.find(|vip| {
+            vip["addresses"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(is_target))
+        });
         Ok(vip.and_then(|vip| vip[field].as_str()).map(str::to_owned))
     }
 
@@ -164,23 +214,32 @@ impl Runner {
                 self.print(&format!("{count} connections are open"));
             }
             Action::Expect(Expectation::Progress, timeout) => {
-                let sessions =
-                    self.sessions.as_ref().ok_or(LabError::Other("no connections are open".into()))?;
+                let sessions = self
+                    .sessions
+                    .as_ref()
+                    .ok_or(LabError::Other("no connections are open".into()))?;
                 let since = Instant::now();
-                self.lab.wait_for("progress on all connections", *timeout, || {
-                    sessions.have_progressed_since(since)
-                })?;
+                self.lab
+                    .wait_for("progress on all connections", *timeout, || {
+                        sessions.have_progressed_since(since)
+                    })?;
                 self.print("all open connections continue");
             }
             Action::Expect(Expectation::Shares(without), timeout) => {
                 self.await_shares(
-                    without.as_ref().map(|name| self.resolve(name)).transpose()?.as_deref(),
+                    without
+                        .as_ref()
+                        .map(|name| self.resolve(name))
+                        .transpose()?
+                        .as_deref(),
                     *timeout,
                 )?;
             }
             Action::Expect(Expectation::Holder(name), timeout) => {
                 let node = self.resolve(name)?;
-                self.await_holder(&format!("{node} to hold the VIP"), *timeout, |holder| holder == node)?;
+                self.await_holder(&format!("{node} to hold the VIP"), *timeout, |holder| {
+                    holder == node
+                })?;
             }
             Action::Expect(Expectation::Takeover, timeout) => {
                 let before = self.holder_before.clone();
@@ -192,12 +251,18 @@ impl Runner {
             Action::Expect(Expectation::Answer(name), timeout) => {
                 let web = name.as_ref().map(|name| self.resolve(name)).transpose()?;
                 let since = Instant::now();
-                let what = web.as_deref().map_or("an answer".into(), |web| format!("an answer from {web}"));
+                let what = web
+                    .as_deref()
+                    .map_or("an answer".into(), |web| format!("an answer from {web}"));
                 self.lab.wait_for(&what, *timeout, || match &web {
-                    Some(web) => {
-                        self.client.as_ref().is_some_and(|p| p.tally(since).answers.contains_key(web))
-                    }
-                    None => self.client.as_ref().is_some_and(|client| client.answered_since(since)),
+                    Some(web) => self
+                        .client
+                        .as_ref()
+                        .is_some_and(|p| p.tally(since).answers.contains_key(web)),
+                    None => self
+                        .client
+                        .as_ref()
+                        .is_some_and(|client| client.answered_since(since)),
                 })?;
                 self.print(&format!("the client has {what} by way of {}", self.vip));
             }
@@ -205,19 +270,21 @@ impl Runner {
         Ok(())
     }
 
-    /// Waits until each backup has `count` replicas, if the kernel forwards the connections. A fault before
-    /// that would end some.
+    /// Waits until each backup has `count` replicas, if the kernel forwards the connections. A
+    /// fault before that would end some.
     fn await_replicas(&self, count: usize) -> Result<(), LabError> {
         let is_behind = |node: &Node| {
             node.status().is_ok_and(|status| {
                 let replicas = status["forwarding"]["copies"].as_u64();
-                status["vips"][0]["state"] != "active" && replicas.is_some_and(|all| all < count as u64)
+                status["vips"][0]["state"] != "active"
+                    && replicas.is_some_and(|all| all < count as u64)
             })
         };
         let (nodes, began) = (self.lab.nodes(), Instant::now());
-        self.lab.wait_for("the replicas of the connections", REPLICATION, || {
-            began.elapsed() >= COUNT_AGE && !nodes.iter().any(is_behind)
-        })
+        self.lab
+            .wait_for("the replicas of the connections", REPLICATION, || {
+                began.elapsed() >= COUNT_AGE && !nodes.iter().any(is_behind)
+            })
     }
 
     fn report_missing_fence(&self, name: &str) -> Result<(), LabError> {
@@ -230,7 +297,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Waits until a `wanted` holder answers for the VIP and serves the client. Returns the client's longest gap.
+    /// Waits until a `wanted` holder answers for the VIP and serves the client. Returns the
+    /// client's longest gap.
     fn await_holder(
         &self,
         what: &str,
@@ -238,15 +306,24 @@ impl Runner {
         wanted: impl Fn(&str) -> bool,
     ) -> Result<Duration, LabError> {
         let end = Instant::now() + timeout;
-        let holder = found_within(timeout, || self.monitor.holder().filter(|holder| wanted(holder)))
-            .ok_or_else(|| LabError::timed_out(what, timeout))?;
+        let holder = found_within(timeout, || {
+            self.monitor.holder().filter(|holder| wanted(holder))
+        })
+        .ok_or_else(|| LabError::timed_out(what, timeout))?;
         // Requests that start from now on reach the new holder.
         let since = Instant::now();
         let left = end.saturating_duration_since(since);
-        self.lab.wait_for("the client to be served again", left, || {
-            self.client.as_ref().is_some_and(|client| client.answered_since(since))
-        })?;
-        let gap = self.client.as_ref().map(|client| client.gap(self.done_at)).unwrap_or_default();
+        self.lab
+            .wait_for("the client to be served again", left, || {
+                self.client
+                    .as_ref()
+                    .is_some_and(|client| client.answered_since(since))
+            })?;
+        let gap = self
+            .client
+            .as_ref()
+            .map(|client| client.gap(self.done_at))
+            .unwrap_or_default();
         if self.victim.is_some() {
             let gap = gap.as_millis();
             self.print(&format!(
@@ -258,9 +335,15 @@ impl Runner {
         Ok(gap)
     }
 
-    /// Waits until all nodes except one agree that they share the new connections, and prints the shares.
+    /// Waits until all nodes except one agree that they share the new connections, and prints the
+    /// shares.
     fn await_shares(&self, without: Option<&str>, timeout: Duration) -> Result<(), LabError> {
-        let nodes: Vec<&Node> = self.lab.nodes().iter().filter(|node| Some(node.name()) != without).collect();
+        let nodes: Vec<&Node> = self
+            .lab
+            .nodes()
+            .iter()
+            .filter(|node| Some(node.name()) != without)
+            .collect();
         let agrees = |node: &&Node| {
             let status = node.status().unwrap_or_default();
             let shares = status["vips"][0]["shares"].as_object();
@@ -268,7 +351,8 @@ impl Runner {
                 shares.len() == nodes.len() && without.is_none_or(|name| !shares.contains_key(name))
             })
         };
-        self.lab.wait_for("the shares", timeout, || nodes.iter().all(agrees))?;
+        self.lab
+            .wait_for("the shares", timeout, || nodes.iter().all(agrees))?;
         let names: Vec<&str> = nodes.iter().map(|node| node.name()).collect();
         self.print(&format!(
             "{} get {} % of the new connections each",
@@ -286,7 +370,10 @@ impl Runner {
                 let holder = found_within(TAKEOVER, || self.monitor.holder());
                 holder.ok_or(LabError::Other("no node holds the VIP".into()))
             }
-            "victim" => self.victim.clone().ok_or(LabError::Other("there is no victim yet".into())),
+            "victim" => self
+                .victim
+                .clone()
+                .ok_or(LabError::Other("there is no victim yet".into())),
             _ => Ok(name.to_owned()),
         }
     }
@@ -313,10 +400,19 @@ impl Runner {
             "{}{} takeovers, the longest in {} ms; {} of {} requests answered; two machines never answered {} for {} at the same time",
             survivors.unwrap_or_default(),
             self.takeovers.len(),
-            self.takeovers.iter().max().copied().unwrap_or_default().as_millis(),
+            self.takeovers
+                .iter()
+                .max()
+                .copied()
+                .unwrap_or_default()
+                .as_millis(),
             requests.answered(),
             requests.answered() + requests.failed(),
-            if self.vip.is_ipv4() { "ARP" } else { "neighbour discovery" },
+            if self.vip.is_ipv4() {
+                "ARP"
+            } else {
+                "neighbour discovery"
+            },
             self.vip.ip()
         )
     }

@@ -6,8 +6,8 @@
 //!       └ pid 2  the lab: the closure given to [`enter`]
 //! ```
 //!
-//! Pid 1 dies with the outer process, however that ends, and with pid 1 all processes, network namespaces and mounts of the
-//! sandbox. So no cleanup code is needed.
+//! Pid 1 dies with the outer process, however that ends, and with pid 1 all processes, network
+//! namespaces and mounts of the sandbox. So no cleanup code is needed.
 
 use std::fs;
 use std::io;
@@ -48,8 +48,8 @@ pub struct Sandbox {
 
 /// Creates a sandbox, runs `inside` in it and returns its exit status.
 ///
-/// Call this while the process has one thread. The calling process becomes the outer process and should end afterwards, also on
-/// an error. Sockets that `inside` owns stay in the host's network.
+/// Call this while the process has one thread. The calling process becomes the outer process and
+/// should end afterwards, also on an error. Sockets that `inside` owns stay in the host's network.
 ///
 /// The status is 128 + signal for a killed lab, as in a shell, and 101 after a panic.
 pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, LabError> {
@@ -75,15 +75,22 @@ pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, LabError> {
         drop(lifeline);
         let status = run_as_pid_1(&signals, &outer_pipe.into(), || {
             let host_pid = rustix::fs::readlinkat(&host_proc, "self", Vec::new());
-            let host_pid = host_pid.ok().and_then(|link| link.to_str().ok()?.parse().ok());
-            inside(Sandbox { host_pid, user_namespace, prepare_host: |_| Ok(()) })
+            let host_pid = host_pid
+                .ok()
+                .and_then(|link| link.to_str().ok()?.parse().ok());
+            inside(Sandbox {
+                host_pid,
+                user_namespace,
+                prepare_host: |_| Ok(()),
+            })
         });
         std::process::exit(status.into());
     }
 }
 
 impl Sandbox {
-    /// Sets the function that prepares a node's host, for example with a firewall. Without one, hosts have the kernel's defaults.
+    /// Sets the function that prepares a node's host, for example with a firewall. Without one,
+    /// hosts have the kernel's defaults.
     pub fn prepare_hosts_with(&mut self, prepare: PrepareHost) {
         self.prepare_host = prepare;
     }
@@ -93,10 +100,11 @@ impl Sandbox {
         self.user_namespace
     }
 
-    /// Whether the sandbox has its own user namespace, and the kernel refuses the rules of the ring there.
+    /// Whether the sandbox has its own user namespace, and the kernel refuses the rules of the ring
+    /// there.
     ///
-    /// Some kernels forbid each nftables rule that rewrites a packet, such as `ip ttl set`, in a user
-    /// namespace. Draining, `active = "all"` and `share_port` for UDP need such rules.
+    /// Some kernels forbid each nftables rule that rewrites a packet, such as `ip ttl set`, in a
+    /// user namespace. Draining, `active = "all"` and `share_port` for UDP need such rules.
     pub fn forbids_packet_rewriting(&self) -> bool {
         self.user_namespace && matches!(has_ring_expressions(), Ok(false))
     }
@@ -107,7 +115,8 @@ impl Sandbox {
     }
 }
 
-/// The path of the running program: its own path, or the kernel's link to it if the file was replaced.
+/// The path of the running program: its own path, or the kernel's link to it if the file was
+/// replaced.
 pub(super) fn own_program() -> PathBuf {
     let link = PathBuf::from("/proc/self/exe");
     match fs::read_link(&link) {
@@ -125,8 +134,9 @@ fn create_namespaces() -> Result<bool, LabError> {
         return Ok(false);
     }
     unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| explain(UNSHARE, &e))?;
-    let write =
-        |file: &str, text: String| fs::write(file, text).map_err(|e| explain(&format!("write {file}"), &e));
+    let write = |file: &str, text: String| {
+        fs::write(file, text).map_err(|e| explain(&format!("write {file}"), &e))
+    };
     // Without privileges, the kernel only accepts a gid_map after setgroups is denied.
     write("/proc/self/setgroups", "deny".into())?;
     write("/proc/self/uid_map", format!("0 {} 1", uid.as_raw()))?;
@@ -137,16 +147,26 @@ fn create_namespaces() -> Result<bool, LabError> {
 /// Mounts a file system in memory over `/run`, which also hides the host's daemons.
 fn mount_files() -> Result<(), LabError> {
     let failed = |doing| move |e: rustix::io::Errno| LabError::system(doing)(e.into());
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
-        .map_err(failed("make the mounts private"))?;
-    mount("lab", "/run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, MOUNT_OPTIONS)
-        .map_err(failed("mount a tmpfs on /run"))?;
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )
+    .map_err(failed("make the mounts private"))?;
+    mount(
+        "lab",
+        "/run",
+        "tmpfs",
+        MountFlags::NOSUID | MountFlags::NODEV,
+        MOUNT_OPTIONS,
+    )
+    .map_err(failed("mount a tmpfs on /run"))?;
     fs::create_dir(FOLDER).map_err(LabError::system("create the lab's directory"))
 }
 
 #[allow(unsafe_code)]
 fn fork() -> io::Result<Option<Pid>> {
-    // SAFETY: the process has one thread (`enter` checks it), so the child finds no lock held by another.
+    // SAFETY: the process has one thread (`enter` checks it), so the child finds no lock held by
+    // another.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
         pid => Ok(Pid::from_raw(pid)),
@@ -160,7 +180,8 @@ fn run_as_pid_1(signals: &Signals, outer_pipe: &OwnedFd, lab: impl FnOnce() -> u
     if tied.is_err() || is_closed(outer_pipe) {
         return 1;
     }
-    // Shows the pids of the new namespace. Some containers forbid it; `processes` then translates the host's pids.
+    // Shows the pids of the new namespace. Some containers forbid it; `processes` then translates
+    // the host's pids.
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     if let Err(e) = mount("proc", "/proc", "proc", flags, None) {
         tracing::debug!(error = %e, "no fresh /proc in the sandbox");
@@ -181,11 +202,18 @@ fn run_as_pid_1(signals: &Signals, outer_pipe: &OwnedFd, lab: impl FnOnce() -> u
 /// Whether the writing end of a pipe is closed.
 fn is_closed(reader: &OwnedFd) -> bool {
     let mut polled = [PollFd::from_borrowed_fd(reader.as_fd(), PollFlags::IN)];
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let at_once = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     !matches!(poll(&mut polled, Some(&at_once)), Ok(0))
 }
 
 fn status_code(status: WaitStatus) -> u8 {
     let signalled = status.terminating_signal().map(|signal| 128 + signal);
-    status.exit_status().or(signalled).and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+    status
+        .exit_status()
+        .or(signalled)
+        .and_then(|code| u8::try_from(code).ok())
+        .unwrap_or(1)
 }

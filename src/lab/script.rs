@@ -22,8 +22,8 @@ unplug holder
 expect takeover within 20s
 ";
 
-/// The script of `--script survive`. Its time limits leave room for a slow machine, and for a kernel without
-/// the fence.
+/// The script of `--script survive`. Its time limits leave room for a slow machine, and for a
+/// kernel without the fence.
 pub(super) const SURVIVE: &str = "\
 say The kernel of two nodes forwards the connections of one virtual IP.
 expect answer within 20s
@@ -165,13 +165,22 @@ pub(super) fn parse(text: &str) -> Result<Vec<Line>, Vec<ScriptError>> {
             Err(problem) => errors.push(ScriptError { number, problem }),
         }
     }
-    if errors.is_empty() { Ok(lines) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(lines)
+    } else {
+        Err(errors)
+    }
 }
 
 /// Parses a line. `None` if it is empty or a comment.
 pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
-    let words: Vec<&str> = text.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
-    let Some((&verb, rest)) = words.split_first() else { return Ok(None) };
+    let words: Vec<&str> = text
+        .split_whitespace()
+        .take_while(|word| !word.starts_with('#'))
+        .collect();
+    let Some((&verb, rest)) = words.split_first() else {
+        return Ok(None);
+    };
     let action = match (verb, rest) {
         // The whole text: a `#` in it doesn't start a comment.
         ("say", _) => Action::Say(text.trim_start().trim_start_matches("say").trim().into()),
@@ -184,13 +193,23 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
         }
         ("connect", [count]) => Action::Connect(connections(count)?),
         ("connect", _) => return Err("`connect` needs a number".into()),
-        ("cut", [from, to]) => Action::Cut { from: (*from).into(), to: (*to).into() },
-        ("heal", [from, to]) => Action::Heal { from: (*from).into(), to: (*to).into() },
+        ("cut", [from, to]) => Action::Cut {
+            from: (*from).into(),
+            to: (*to).into(),
+        },
+        ("heal", [from, to]) => Action::Heal {
+            from: (*from).into(),
+            to: (*to).into(),
+        },
         ("cut" | "heal", _) => return Err(format!("`{verb}` needs the names of two machines")),
-        ("expect", [what @ .., "within", time]) => Action::Expect(expectation(what)?, duration(time)?),
+        ("expect", [what @ .., "within", time]) => {
+            Action::Expect(expectation(what)?, duration(time)?)
+        }
         ("expect", _) => return Err("`expect` needs `within` and a time at its end".into()),
         (verb, [machine]) => {
-            let act = verb.parse().map_err(|_| format!("there is no action `{verb}`"))?;
+            let act = verb
+                .parse()
+                .map_err(|_| format!("there is no action `{verb}`"))?;
             Action::Do(act, (*machine).into())
         }
         (verb, _) if verb.parse::<Act>().is_ok() => {
@@ -206,9 +225,12 @@ impl Act {
     /// Whether a holder loses the VIP by this action.
     pub(super) const fn is_fault(self) -> bool {
         match self {
-            Self::Kill | Self::KillAll | Self::Terminate | Self::Freeze | Self::PowerOff | Self::Unplug => {
-                true
-            }
+            Self::Kill
+            | Self::KillAll
+            | Self::Terminate
+            | Self::Freeze
+            | Self::PowerOff
+            | Self::Unplug => true,
             Self::Thaw | Self::PowerOn | Self::Plug | Self::Stop | Self::Start => false,
         }
     }
@@ -248,7 +270,10 @@ fn expectation(words: &[&str]) -> Result<Expectation, String> {
 const MOST_CONNECTIONS: usize = 10_000;
 
 fn connections(word: &str) -> Result<usize, String> {
-    let count = word.parse().ok().filter(|count| (1..=MOST_CONNECTIONS).contains(count));
+    let count = word
+        .parse()
+        .ok()
+        .filter(|count| (1..=MOST_CONNECTIONS).contains(count));
     count.ok_or_else(|| format!("`{word}` is not a number from 1 to {MOST_CONNECTIONS}"))
 }
 
@@ -256,8 +281,9 @@ fn connections(word: &str) -> Result<usize, String> {
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 
 fn duration(word: &str) -> Result<Duration, String> {
-    parse_duration(word, Duration::ZERO, LONGEST_WAIT)
-        .map_err(|_| format!("`{word}` is not a time: write `100ms`, `2s` or `1m`, at most an hour"))
+    parse_duration(word, Duration::ZERO, LONGEST_WAIT).map_err(|_| {
+        format!("`{word}` is not a time: write `100ms`, `2s` or `1m`, at most an hour")
+    })
 }
 
 #[cfg(test)]
@@ -273,15 +299,45 @@ mod tests {
             ("wait 100ms", Action::Wait(Duration::from_millis(100))),
             ("kill holder", Action::Do(Act::Kill, given("holder"))),
             ("start victim", Action::Do(Act::Start, given("victim"))),
-            ("poweroff ha1 # why", Action::Do(Act::PowerOff, given("ha1"))),
-            ("cut ha1 web1", Action::Cut { from: given("ha1"), to: given("web1") }),
-            ("heal ha1 web1", Action::Heal { from: given("ha1"), to: given("web1") }),
-            ("expect holder ha2 within 1s", Action::Expect(Expectation::Holder(given("ha2")), second)),
-            ("move ha2", Action::Command("move".into(), vec!["ha2".into()])),
+            (
+                "poweroff ha1 # why",
+                Action::Do(Act::PowerOff, given("ha1")),
+            ),
+            (
+                "cut ha1 web1",
+                Action::Cut {
+                    from: given("ha1"),
+                    to: given("web1"),
+                },
+            ),
+            (
+                "heal ha1 web1",
+                Action::Heal {
+                    from: given("ha1"),
+                    to: given("web1"),
+                },
+            ),
+            (
+                "expect holder ha2 within 1s",
+                Action::Expect(Expectation::Holder(given("ha2")), second),
+            ),
+            (
+                "move ha2",
+                Action::Command("move".into(), vec!["ha2".into()]),
+            ),
             ("connect 50", Action::Connect(50)),
-            ("expect progress within 1s", Action::Expect(Expectation::Progress, second)),
-            ("expect takeover within 1s", Action::Expect(Expectation::Takeover, second)),
-            ("expect answer within 1s", Action::Expect(Expectation::Answer(None), second)),
+            (
+                "expect progress within 1s",
+                Action::Expect(Expectation::Progress, second),
+            ),
+            (
+                "expect takeover within 1s",
+                Action::Expect(Expectation::Takeover, second),
+            ),
+            (
+                "expect answer within 1s",
+                Action::Expect(Expectation::Answer(None), second),
+            ),
             (
                 "expect answer from web1 within 1s",
                 Action::Expect(Expectation::Answer(Some(given("web1"))), second),
@@ -291,7 +347,10 @@ mod tests {
             assert_eq!(parse_line(text), Ok(Some(action)), "{text}");
         }
         for &act in <Act as strum::VariantArray>::VARIANTS {
-            assert_eq!(parse_line(&format!("{act} ha1")), Ok(Some(Action::Do(act, given("ha1")))));
+            assert_eq!(
+                parse_line(&format!("{act} ha1")),
+                Ok(Some(Action::Do(act, given("ha1"))))
+            );
         }
         assert_eq!(parse_line("  # nothing"), Ok(None));
     }
@@ -318,7 +377,12 @@ mod tests {
     #[test]
     fn the_scripts_are_valid_and_wait_only_for_conditions() {
         for script in [FAILOVERS, SURVIVE, SCALE] {
-            assert!(!parse(script).unwrap().iter().any(|line| matches!(line.action, Action::Wait(_))));
+            assert!(
+                !parse(script)
+                    .unwrap()
+                    .iter()
+                    .any(|line| matches!(line.action, Action::Wait(_)))
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Long connections through a VIP, whose bytes are verified: do they continue when a node dies?
 //!
-//! Some connections matter more than others for such a test. A client that sends notices a lost connection soon, and its packets
-//! are repeated until they find a way. A client that only receives, or is silent, notices nothing. So there are all kinds.
+//! Some connections matter more than others for such a test. A client that sends notices a lost
+//! connection soon, and its packets are repeated until they find a way. A client that only
+//! receives, or is silent, notices nothing. So there are all kinds.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
@@ -24,18 +25,20 @@ use super::settings::{TARGET, TARGET_IPV6};
 pub const SESSIONS_PORT: u16 = 9000;
 
 const BACKLOG: i32 = 1024;
-/// The time between two numbers on up to [`FEW`] connections. With more of them, each is used less often, so that two cores are
-/// enough.
+/// The time between two numbers on up to [`FEW`] connections. With more of them, each is used less
+/// often, so that two cores are enough.
 const PAUSE: Duration = Duration::from_millis(20);
 const FEW: u32 = 500;
-/// A download gets each number this many times at once. Handling them one by one, thousands of downloads would need a whole core.
+/// A download gets each number this many times at once. Handling them one by one, thousands of
+/// downloads would need a whole core.
 const BLOCK: usize = 64;
 /// A connection on which an expected answer does not arrive within this time is lost.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The size of a download's buffers in bytes. Large ones would hide a short stall.
 const BUFFER: usize = 4096;
 
-/// What a client does with its connection. It sends this byte first, and then the time between two numbers in milliseconds.
+/// What a client does with its connection. It sends this byte first, and then the time between two
+/// numbers in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Traffic {
@@ -51,7 +54,13 @@ enum Traffic {
     Upload,
 }
 
-const KINDS: [Traffic; 5] = [Traffic::Echo, Traffic::Idle, Traffic::Download, Traffic::Push, Traffic::Upload];
+const KINDS: [Traffic; 5] = [
+    Traffic::Echo,
+    Traffic::Idle,
+    Traffic::Download,
+    Traffic::Push,
+    Traffic::Upload,
+];
 
 /// Open connections of all kinds.
 #[derive(Debug)]
@@ -65,7 +74,8 @@ struct Shared {
     pause: Duration,
     is_over: AtomicBool,
     began: Instant,
-    /// For each connection when it last made progress, in milliseconds since `began`; the largest number for idle ones.
+    /// For each connection when it last made progress, in milliseconds since `began`; the largest
+    /// number for idle ones.
     progress: Vec<AtomicU64>,
 }
 
@@ -81,14 +91,23 @@ pub struct Survivors {
 }
 
 impl Sessions {
-    /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6 in turn.
+    /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6
+    /// in turn.
     pub fn open(count: usize) -> io::Result<Self> {
-        let targets = [(*TARGET.ip(), SESSIONS_PORT).into(), (TARGET_IPV6, SESSIONS_PORT).into()];
-        let slowdown = if is_emulated() { 20 } else { (count as u32).div_ceil(FEW) };
+        let targets = [
+            (*TARGET.ip(), SESSIONS_PORT).into(),
+            (TARGET_IPV6, SESSIONS_PORT).into(),
+        ];
+        let slowdown = if is_emulated() {
+            20
+        } else {
+            (count as u32).div_ceil(FEW)
+        };
         Self::open_to(&targets, count, PAUSE * slowdown)
     }
 
-    /// Opens connections from this thread's network namespace to these addresses in turn. `pause` is the time between two numbers.
+    /// Opens connections from this thread's network namespace to these addresses in turn. `pause`
+    /// is the time between two numbers.
     pub fn open_to(targets: &[SocketAddr], count: usize, pause: Duration) -> io::Result<Self> {
         let streams = targets
             .iter()
@@ -97,7 +116,8 @@ impl Sessions {
             .map(BlockingStream::connect)
             .collect::<io::Result<Vec<_>>>()?;
         let idle = |index| KINDS[index % KINDS.len()] == Traffic::Idle;
-        let progress = (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
+        let progress =
+            (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
         let shared = Arc::new(Shared {
             pause,
             is_over: AtomicBool::new(false),
@@ -110,8 +130,13 @@ impl Sessions {
 
     /// Whether all connections that are in use have made progress since then.
     pub fn have_progressed_since(&self, since: Instant) -> bool {
-        let since = since.saturating_duration_since(self.shared.began).as_millis() as u64;
-        self.shared.progress.iter().all(|at| at.load(Ordering::Relaxed) > since)
+        let since = since
+            .saturating_duration_since(self.shared.began)
+            .as_millis() as u64;
+        self.shared
+            .progress
+            .iter()
+            .all(|at| at.load(Ordering::Relaxed) > since)
     }
 
     /// Ends the connections.
@@ -125,23 +150,43 @@ impl Sessions {
                 Err(error) => eprintln!("a connection has ended: {error}"),
             }
         }
-        Survivors { survived, all: self.shared.progress.len(), longest_stall }
+        Survivors {
+            survived,
+            all: self.shared.progress.len(),
+            longest_stall,
+        }
     }
 }
 
 async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::Result<Duration>> {
     let use_one = |(index, stream): (usize, BlockingStream)| {
-        let (target, outcome) = (stream.peer_addr(), use_connection(stream, index, Arc::clone(&shared)));
+        let (target, outcome) = (
+            stream.peer_addr(),
+            use_connection(stream, index, Arc::clone(&shared)),
+        );
         async move {
             let target = target?;
-            outcome.await.map_err(|error| io::Error::new(error.kind(), format!("{target}: {error}")))
+            outcome
+                .await
+                .map_err(|error| io::Error::new(error.kind(), format!("{target}: {error}")))
         }
     };
-    streams.into_iter().enumerate().map(use_one).collect::<JoinSet<_>>().join_all().await
+    streams
+        .into_iter()
+        .enumerate()
+        .map(use_one)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
 }
 
-/// Uses a connection until the end. Returns the longest time for which the client waited for the server.
-async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared>) -> io::Result<Duration> {
+/// Uses a connection until the end. Returns the longest time for which the client waited for the
+/// server.
+async fn use_connection(
+    stream: BlockingStream,
+    index: usize,
+    shared: Arc<Shared>,
+) -> io::Result<Duration> {
     let kind = KINDS[index % KINDS.len()];
     stream.set_nonblocking(true)?;
     let mut stream = TcpStream::from_std(stream)?;
@@ -171,7 +216,8 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
             break;
         }
         if kind != Traffic::Idle {
-            shared.progress[index].store(shared.began.elapsed().as_millis() as u64, Ordering::Relaxed);
+            shared.progress[index]
+                .store(shared.began.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
         // A receiver that pauses would read from its buffer long after the connection is lost.
         if !matches!(kind, Traffic::Download | Traffic::Push) {
@@ -189,7 +235,9 @@ async fn expect(stream: &mut TcpStream, number: u32, count: usize) -> io::Result
     if received == expected {
         Ok(())
     } else {
-        Err(io::Error::other(format!("received {received:?} instead of {number}")))
+        Err(io::Error::other(format!(
+            "received {received:?} instead of {number}"
+        )))
     }
 }
 
@@ -213,9 +261,15 @@ async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
     let kind = stream.read_u8().await?;
     let pause = Duration::from_millis(stream.read_u32().await?.into());
     if kind == Traffic::Download as u8 || kind == Traffic::Push as u8 {
-        let count = if kind == Traffic::Push as u8 { 1 } else { BLOCK };
+        let count = if kind == Traffic::Push as u8 {
+            1
+        } else {
+            BLOCK
+        };
         for number in 0_u32.. {
-            stream.write_all(&number.to_be_bytes().repeat(count)).await?;
+            stream
+                .write_all(&number.to_be_bytes().repeat(count))
+                .await?;
             sleep(pause).await;
         }
     }
@@ -224,7 +278,9 @@ async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
             (u32::MAX, true) => return stream.write_u32(number).await,
             (received, true) if received == number => {}
             (received, true) => {
-                return Err(io::Error::other(format!("received {received} instead of {number}")));
+                return Err(io::Error::other(format!(
+                    "received {received} instead of {number}"
+                )));
             }
             (received, false) => stream.write_u32(received).await?,
         }

@@ -20,15 +20,18 @@ impl Signals {
     pub(super) fn block() -> io::Result<Self> {
         let mut awaited = MaybeUninit::uninit();
         let mut before = MaybeUninit::uninit();
-        // SAFETY: sigemptyset initialises the set before anything reads it; pthread_sigmask fills `before` when it
-        // returns 0, and neither set is used otherwise.
+        // SAFETY: sigemptyset initialises the set before anything reads it; pthread_sigmask fills
+        // `before` when it returns 0, and neither set is used otherwise.
         unsafe {
             libc::sigemptyset(awaited.as_mut_ptr());
             for signal in END.into_iter().chain([libc::SIGCHLD]) {
                 libc::sigaddset(awaited.as_mut_ptr(), signal);
             }
             match libc::pthread_sigmask(libc::SIG_BLOCK, awaited.as_ptr(), before.as_mut_ptr()) {
-                0 => Ok(Self { awaited: awaited.assume_init(), before: before.assume_init() }),
+                0 => Ok(Self {
+                    awaited: awaited.assume_init(),
+                    before: before.assume_init(),
+                }),
                 error => Err(io::Error::from_raw_os_error(error)),
             }
         }
@@ -38,7 +41,13 @@ impl Signals {
     #[allow(unsafe_code)]
     pub(super) fn restore(&self) {
         // SAFETY: pthread_sigmask filled the set. It can only fail for an unknown `how`.
-        unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const self.before, std::ptr::null_mut()) };
+        unsafe {
+            libc::pthread_sigmask(
+                libc::SIG_SETMASK,
+                &raw const self.before,
+                std::ptr::null_mut(),
+            )
+        };
     }
 
     /// Waits until `child` ends. Forwards signals to it and reaps all other processes.
@@ -57,7 +66,8 @@ impl Signals {
         }
     }
 
-    /// Waits for the next signal. Returns true if the lab should end, false if a child process changed its state.
+    /// Waits for the next signal. Returns true if the lab should end, false if a child process
+    /// changed its state.
     #[allow(unsafe_code)]
     fn next_is_end(&self) -> bool {
         let mut signal = 0;

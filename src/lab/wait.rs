@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
-/// A pause is so many times as long as the check before it. A check that starts a program or asks a daemon would otherwise take
-/// the CPU time that the daemon needs to make the condition true.
+/// A pause is so many times as long as the check before it. A check that starts a program or asks a
+/// daemon would otherwise take the CPU time that the daemon needs to make the condition true.
 const PAUSE_PER_CHECK: u32 = 8;
 
 /// Waits until `condition` is true, for at most `timeout`. Returns whether it became true.
@@ -25,12 +25,19 @@ pub(super) fn found_within<T>(timeout: Duration, mut find: impl FnMut() -> Optio
         if found.is_some() || left.is_zero() {
             return found;
         }
-        pause((began.elapsed() * PAUSE_PER_CHECK).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).min(left));
+        pause(
+            (began.elapsed() * PAUSE_PER_CHECK)
+                .clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+                .min(left),
+        );
     }
 }
 
 /// Waits for a fixed time. For scripts and the demo only; everything else waits for a condition.
-#[expect(clippy::disallowed_methods, reason = "a script asks for this time, and polling needs a pause")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a script asks for this time, and polling needs a pause"
+)]
 pub(super) fn pause(time: Duration) {
     std::thread::sleep(super::emulation::paced(time));
 }

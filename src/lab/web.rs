@@ -59,7 +59,12 @@ impl Web {
         let thread = space
             .within(|| background::spawn(name, server))
             .map_err(LabError::system(&format!("start a thread for {name}")))?;
-        let web = Self { name: name.into(), counts, orders, _thread: JoinOnDrop(Some(thread)) };
+        let web = Self {
+            name: name.into(),
+            counts,
+            orders,
+            _thread: JoinOnDrop(Some(thread)),
+        };
         web.start()?;
         Ok(web)
     }
@@ -79,7 +84,8 @@ impl Web {
         self.order(Order::Stop)
     }
 
-    /// The number of accepted connections. TCP health checks are not among them, because they reset before `accept`.
+    /// The number of accepted connections. TCP health checks are not among them, because they reset
+    /// before `accept`.
     pub fn accepted(&self) -> u64 {
         self.counts.accepted.load(Ordering::Relaxed)
     }
@@ -93,8 +99,13 @@ impl Web {
         let (done, outcome) = sync_channel(1);
         // If the thread has ended, the order is dropped with `done`, and `recv` fails.
         let _ = self.orders.blocking_send(order(done));
-        let outcome = outcome.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
-        outcome.map_err(LabError::system(&format!("reach the web server {}", self.name)))
+        let outcome = outcome
+            .recv()
+            .unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        outcome.map_err(LabError::system(&format!(
+            "reach the web server {}",
+            self.name
+        )))
     }
 }
 

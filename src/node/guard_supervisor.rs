@@ -1,4 +1,5 @@
-//! The daemon's side of the guard process: its configuration, orders and reports. [`Supervisor`] decides when it is replaced.
+//! The daemon's side of the guard process: its configuration, orders and reports. [`Supervisor`]
+//! decides when it is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,13 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_config::{
-    ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts, VipAddress,
+    ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts,
+    VipAddress,
 };
 use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
-use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock};
+use chinthe_privileged::guard::{
+    Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock,
+};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};
@@ -105,7 +109,8 @@ impl GuardSupervisor {
         }
     }
 
-    /// Starts the first guard, and waits until it has removed the addresses that an earlier process left behind.
+    /// Starts the first guard, and waits until it has removed the addresses that an earlier process
+    /// left behind.
     pub(super) fn start(&mut self, core: &mut Core) -> Result<(), GuardError> {
         self.start_guard(&BTreeMap::new(), core)?.await_start()
     }
@@ -123,7 +128,12 @@ impl GuardSupervisor {
         let config = GuardConfig {
             vips: vips.collect(),
             routes: self.routes.clone(),
-            former_routes: self.former_routes.iter().copied().take(MAX_ROUTES).collect(),
+            former_routes: self
+                .former_routes
+                .iter()
+                .copied()
+                .take(MAX_ROUTES)
+                .collect(),
             former_addresses: self.former_addresses.iter().copied().collect(),
             shared_ports: self.shared_ports.clone(),
             spread_ports: self.spread_ports.clone(),
@@ -134,14 +144,19 @@ impl GuardSupervisor {
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
         self.rejected.clear();
-        Ok(self.guard.insert(Guard::start(Arc::clone(&self.launcher), config, self.spare_owner.as_ref())?))
+        Ok(self.guard.insert(Guard::start(
+            Arc::clone(&self.launcher),
+            config,
+            self.spare_owner.as_ref(),
+        )?))
     }
 
     /// Seals the guard's resignations, as an incarnation of its own that the core advertises.
     fn new_sealer(&self, core: &mut Core) -> Sealer {
         let incarnation = Incarnation(random());
         core.record(Input::GuardIncarnation(incarnation), clock::now());
-        self.keyring.sealer(Channel::Guard, member_id(&self.node.name), incarnation)
+        self.keyring
+            .sealer(Channel::Guard, member_id(&self.node.name), incarnation)
     }
 
     /// Adds an order for a VIP to those that [`send_orders`](Self::send_orders) sends.
@@ -167,12 +182,15 @@ impl GuardSupervisor {
         self.node.address = address;
     }
 
-    /// Sets the link-layer addresses of the cluster's nodes, if they have changed since the last call.
+    /// Sets the link-layer addresses of the cluster's nodes, if they have changed since the last
+    /// call.
     pub(super) fn update_nodes(&mut self, members: &Members) {
         if self.members_revision.replace(members.revision()) == Some(members.revision()) {
             return;
         }
-        let vips = members.iter().flat_map(|(_, member)| &member.advertisement().vips);
+        let vips = members
+            .iter()
+            .flat_map(|(_, member)| &member.advertisement().vips);
         let nodes: BTreeSet<Mac> = vips.map(|vip| vip.mac).collect();
         if nodes != self.nodes {
             self.order(&Order::SetNodes(nodes.clone()));
@@ -197,7 +215,8 @@ impl GuardSupervisor {
         self.with_guard(|guard| guard.add(order));
     }
 
-    /// Sends the orders since the last call. Those that the guard has no room for follow with the next call.
+    /// Sends the orders since the last call. Those that the guard has no room for follow with the
+    /// next call.
     pub(super) fn send_orders(&mut self) {
         self.with_guard(|guard| guard.send_orders());
         self.supervisor.record_orders_sent(clock::now());
@@ -209,8 +228,13 @@ impl GuardSupervisor {
     }
 
     /// Uses the channel to the guard, if there is a guard. After an error the guard is lost.
-    fn with_guard<T>(&mut self, work: impl FnOnce(&mut Guard) -> Result<T, GuardError>) -> Option<T> {
-        work(self.guard.as_mut()?).inspect_err(|error| self.lose(error)).ok()
+    fn with_guard<T>(
+        &mut self,
+        work: impl FnOnce(&mut Guard) -> Result<T, GuardError>,
+    ) -> Option<T> {
+        work(self.guard.as_mut()?)
+            .inspect_err(|error| self.lose(error))
+            .ok()
     }
 
     fn lose(&mut self, error: &GuardError) {
@@ -220,7 +244,10 @@ impl GuardSupervisor {
 
     fn kill(&mut self, error: Option<&GuardError>) {
         if let Some(error) = error {
-            Event::GuardLost { error: &error.to_string() }.emit();
+            Event::GuardLost {
+                error: &error.to_string(),
+            }
+            .emit();
         }
         if let Some(guard) = self.guard.take() {
             guard.kill();
@@ -228,7 +255,12 @@ impl GuardSupervisor {
     }
 
     /// Stores and logs what a report says, and returns what the core has to handle.
-    pub(super) fn handle_report(&mut self, report: Report, core: &Core, metrics: &Metrics) -> Vec<Input> {
+    pub(super) fn handle_report(
+        &mut self,
+        report: Report,
+        core: &Core,
+        metrics: &Metrics,
+    ) -> Vec<Input> {
         let inputs = self.supervisor.handle_report(&report, core);
         let name = |vip: VipId| core.vip(vip).map_or("", |vip| vip.name());
         match report {
@@ -240,14 +272,26 @@ impl GuardSupervisor {
                     self.former_addresses.clear();
                     self.former_routes.clear();
                 }
-                core.vips().iter().filter(|vip| vip.shares().is_some()).for_each(|vip| self.set_shares(vip));
+                core.vips()
+                    .iter()
+                    .filter(|vip| vip.shares().is_some())
+                    .for_each(|vip| self.set_shares(vip));
             }
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
-                metrics.counters.vip_address_removals.with([name(vip)]).inc();
+                metrics
+                    .counters
+                    .vip_address_removals
+                    .with([name(vip)])
+                    .inc();
                 Event::VipAddressRemoved { vip: name(vip) }.emit();
             }
-            Report::Vip(vip, VipReport::Link { knows_subnet: true, .. }) => {
+            Report::Vip(
+                vip,
+                VipReport::Link {
+                    knows_subnet: true, ..
+                },
+            ) => {
                 _ = self.unknown_subnets.remove(&vip);
             }
             Report::Vip(vip, VipReport::Link { .. }) => _ = self.unknown_subnets.insert(vip),
@@ -258,7 +302,12 @@ impl GuardSupervisor {
                 }
                 self.fence_missing = missing;
             }
-            Report::ForeignVip { vip, address, interface, removed } => {
+            Report::ForeignVip {
+                vip,
+                address,
+                interface,
+                removed,
+            } => {
                 Event::VipForeignAddress {
                     vip: name(vip),
                     address: &address,
@@ -266,11 +315,17 @@ impl GuardSupervisor {
                     removed,
                 }
                 .emit();
-                self.foreign_addresses.entry(vip).or_default().record(&address, &interface, removed);
+                self.foreign_addresses
+                    .entry(vip)
+                    .or_default()
+                    .record(&address, &interface, removed);
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
             Report::Rejected(part, Some(reason)) => {
-                Event::GuardTrouble { error: &format!("the kernel refuses {reason}") }.emit();
+                Event::GuardTrouble {
+                    error: &format!("the kernel refuses {reason}"),
+                }
+                .emit();
                 self.rejected.insert(part, reason);
             }
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
@@ -291,15 +346,21 @@ impl GuardSupervisor {
             Action::KillHung => self.kill(Some(&GuardError::Hung)),
             Action::KillOutdated => self.kill(None),
             Action::Start(inherited) => {
-                let Err(error) = self.start_guard(&inherited, core) else { return true };
-                Event::GuardTrouble { error: &format!("no new guard: {error}") }.emit();
+                let Err(error) = self.start_guard(&inherited, core) else {
+                    return true;
+                };
+                Event::GuardTrouble {
+                    error: &format!("no new guard: {error}"),
+                }
+                .emit();
                 self.supervisor.lose(clock::now());
             }
         }
         false
     }
 
-    /// Continues with the VIPs of another configuration. `interfaces` are those of the VIPs on this node.
+    /// Continues with the VIPs of another configuration. `interfaces` are those of the VIPs on this
+    /// node.
     pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
         let locations = self.places();
         let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
@@ -308,15 +369,20 @@ impl GuardSupervisor {
         let routes = std::mem::replace(&mut self.routes, routes(config));
         is_same &= routes == self.routes;
         self.record_former_routes(&routes);
-        is_same &= std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
-        is_same &= std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
-        self.foreign_addresses.retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
-        self.supervisor.reload(core, !is_same || self.timing != core.timing());
+        is_same &=
+            std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
+        is_same &=
+            std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
+        self.foreign_addresses
+            .retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
+        self.supervisor
+            .reload(core, !is_same || self.timing != core.timing());
         self.timing = core.timing();
         self.record_former_addresses(&locations);
     }
 
-    /// Lets the first guard of a new daemon follow that of the old one, which had these [`places`](Self::places).
+    /// Lets the first guard of a new daemon follow that of the old one, which had these
+    /// [`places`](Self::places).
     pub(super) fn restore(
         &mut self,
         locations: &BTreeSet<(IpAddr, String)>,
@@ -328,7 +394,8 @@ impl GuardSupervisor {
         self.supervisor.take_over(core, clock::now());
     }
 
-    /// Lets the next guard remove those of the routes `before` that the configuration no longer has.
+    /// Lets the next guard remove those of the routes `before` that the configuration no longer
+    /// has.
     pub(super) fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
         let former = before.iter().filter(|route| !self.routes.contains(route));
         self.former_routes.extend(former.map(|(_, route)| route));
@@ -349,13 +416,22 @@ impl GuardSupervisor {
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
-        self.former_addresses.extend(before.difference(&self.places()).map(|(address, _)| address));
+        self.former_addresses.extend(
+            before
+                .difference(&self.places())
+                .map(|(address, _)| address),
+        );
     }
 
     /// All addresses of VIPs, each with its interface.
     pub(super) fn places(&self) -> BTreeSet<(IpAddr, String)> {
         let vips = self.vips.iter();
-        vips.flat_map(|vip| vip.addresses.iter().map(|address| (*address, vip.interface.clone()))).collect()
+        vips.flat_map(|vip| {
+            vip.addresses
+                .iter()
+                .map(|address| (*address, vip.interface.clone()))
+        })
+        .collect()
     }
 
     /// Readable when a report has arrived or the guard has ended.
@@ -368,7 +444,8 @@ impl GuardSupervisor {
         !self.unknown_subnets.contains(&vip)
     }
 
-    /// The address of a VIP, with its interface, that another program adds to this machine although it was removed.
+    /// The address of a VIP, with its interface, that another program adds to this machine although
+    /// it was removed.
     pub(super) fn foreign_address(&self, vip: VipId) -> Option<&str> {
         self.foreign_addresses.get(&vip)?.problem()
     }
@@ -399,28 +476,41 @@ impl ForeignAddress {
 }
 
 fn routes(config: &Config) -> Vec<(VipId, Route)> {
-    config.vips.iter().flat_map(|vip| vip.routes.iter().map(|route| (vip.id, *route))).collect()
+    config
+        .vips
+        .iter()
+        .flat_map(|vip| vip.routes.iter().map(|route| (vip.id, *route)))
+        .collect()
 }
 
 fn shared_ports(config: &Config) -> Vec<SharedPort> {
-    config.services.iter().flat_map(|service| &service.shared_ports).copied().collect()
+    config
+        .services
+        .iter()
+        .flat_map(|service| &service.shared_ports)
+        .copied()
+        .collect()
 }
 
 fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<GuardVip> {
-    let vips = config.vips.iter().zip(interfaces).map(|(vip, interface)| GuardVip {
-        id: vip.id,
-        addresses: vip.addresses.iter().map(|address| address.ip).collect(),
-        subnets: vip
-            .addresses
-            .iter()
-            .filter_map(VipAddress::subnet)
-            .filter(|_| vip.announce == Announce::Arp)
-            .collect(),
-        is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
-        interface,
-        is_routed: vip.announce == Announce::Route,
-        inherited: Inherited::default(),
-    });
+    let vips = config
+        .vips
+        .iter()
+        .zip(interfaces)
+        .map(|(vip, interface)| GuardVip {
+            id: vip.id,
+            addresses: vip.addresses.iter().map(|address| address.ip).collect(),
+            subnets: vip
+                .addresses
+                .iter()
+                .filter_map(VipAddress::subnet)
+                .filter(|_| vip.announce == Announce::Arp)
+                .collect(),
+            is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
+            interface,
+            is_routed: vip.announce == Announce::Route,
+            inherited: Inherited::default(),
+        });
     vips.collect()
 }
 
@@ -445,11 +535,20 @@ mod tests {
     }
 
     /// Loses the guard, and returns the holds of the next one.
-    fn replace(supervisor: &mut Supervisor, core: &mut Core, now: Time) -> BTreeMap<VipId, InheritedHold> {
+    fn replace(
+        supervisor: &mut Supervisor,
+        core: &mut Core,
+        now: Time,
+    ) -> BTreeMap<VipId, InheritedHold> {
         supervisor.lose(now);
         let at = supervisor.next_deadline().expect("a guard is missing");
-        let Some(Action::Start(holds)) = supervisor.next_action(core, at, at) else { panic!("no start") };
-        holds.into_iter().filter_map(|(id, vip)| Some((id, vip.hold?))).collect()
+        let Some(Action::Start(holds)) = supervisor.next_action(core, at, at) else {
+            panic!("no start")
+        };
+        holds
+            .into_iter()
+            .filter_map(|(id, vip)| Some((id, vip.hold?)))
+            .collect()
     }
 
     #[test]
@@ -467,7 +566,10 @@ mod tests {
     #[test]
     fn a_guard_hangs_if_it_does_not_answer_in_time() {
         let (mut supervisor, mut core, now) = supervisor();
-        let (timeout, order) = (core.timing().guard_timeout(), VipOrder::Probe(ProbeTarget::ALL, now));
+        let (timeout, order) = (
+            core.timing().guard_timeout(),
+            VipOrder::Probe(ProbeTarget::ALL, now),
+        );
         assert_eq!(
             supervisor.next_action(&mut core, now + timeout, now + timeout),
             None,
@@ -477,11 +579,18 @@ mod tests {
             supervisor.record_order(&order, Time::ZERO);
             supervisor.record_orders_sent(sent_at);
         }
-        assert_eq!(supervisor.next_deadline(), Some(now + timeout), "the sending of the first order counts");
+        assert_eq!(
+            supervisor.next_deadline(),
+            Some(now + timeout),
+            "the sending of the first order counts"
+        );
         supervisor.extend_answer_time(now + timeout);
         let end = now + timeout * 2;
         assert_eq!(supervisor.next_action(&mut core, now + timeout, end), None);
-        assert_eq!(supervisor.next_action(&mut core, end, end), Some(Action::KillHung));
+        assert_eq!(
+            supervisor.next_action(&mut core, end, end),
+            Some(Action::KillHung)
+        );
     }
 
     #[test]
@@ -491,7 +600,10 @@ mod tests {
         assert_eq!(supervisor.next_deadline(), Some(now));
         replace(&mut supervisor, &mut core, now);
         supervisor.lose(now + RESTART_INTERVAL / 2);
-        assert_eq!(supervisor.next_deadline(), Some(now + RESTART_INTERVAL * 3 / 2));
+        assert_eq!(
+            supervisor.next_deadline(),
+            Some(now + RESTART_INTERVAL * 3 / 2)
+        );
         supervisor.lose(now + RESTART_INTERVAL);
         assert_eq!(supervisor.next_deadline(), Some(now + RESTART_INTERVAL));
     }
@@ -511,23 +623,48 @@ mod tests {
         let holds = replace(&mut supervisor, &mut core, now);
         let until = now + HOLD_WITHOUT_GUARD;
         let hold = holds[&core.vips()[0].id()];
-        assert_eq!((holds.len(), hold.until, hold.term), (1, until, core.vips()[0].term()));
-        assert!(hold.fence_closes_at < until, "the time for the start does not open the fence");
+        assert_eq!(
+            (holds.len(), hold.until, hold.term),
+            (1, until, core.vips()[0].term())
+        );
+        assert!(
+            hold.fence_closes_at < until,
+            "the time for the start does not open the fence"
+        );
         assert_eq!(core.vips()[0].hold_until(), Some(hold.until));
-        assert!(replace(&mut supervisor, &mut core, now).is_empty(), "the hold has expired");
+        assert!(
+            replace(&mut supervisor, &mut core, now).is_empty(),
+            "the hold has expired"
+        );
     }
 
     #[test]
     fn a_vip_that_a_new_guard_does_not_inherit_is_lost() {
         let (mut supervisor, mut core, now) = supervisor();
         let vip = core.vips()[0].id();
-        report(&mut supervisor, &core, VipReport::Held { until: now, term: core.vips()[0].term() });
+        report(
+            &mut supervisor,
+            &core,
+            VipReport::Held {
+                until: now,
+                term: core.vips()[0].term(),
+            },
+        );
         replace(&mut supervisor, &mut core, now);
-        assert_eq!(supervisor.handle_report(&Report::Started, &core), [Input::GuardRuns(true)]);
+        assert_eq!(
+            supervisor.handle_report(&Report::Started, &core),
+            [Input::GuardRuns(true)]
+        );
         assert!(supervisor.is_present(vip));
         replace(&mut supervisor, &mut core, now);
-        let lost = Input::HoldLost { vip, cause: Cause::GuardLost };
-        assert_eq!(supervisor.handle_report(&Report::Started, &core), [lost, Input::GuardRuns(true)]);
+        let lost = Input::HoldLost {
+            vip,
+            cause: Cause::GuardLost,
+        };
+        assert_eq!(
+            supervisor.handle_report(&Report::Started, &core),
+            [lost, Input::GuardRuns(true)]
+        );
         assert!(!supervisor.is_present(vip));
     }
 
@@ -535,10 +672,23 @@ mod tests {
     fn the_answer_to_an_order_of_an_earlier_term_is_ignored() {
         let (mut supervisor, core, until) = supervisor();
         let (vip, term) = (core.vips()[0].id(), core.vips()[0].term());
-        assert_eq!(report(&mut supervisor, &core, VipReport::Held { until, term: term - 1 }), []);
+        assert_eq!(
+            report(
+                &mut supervisor,
+                &core,
+                VipReport::Held {
+                    until,
+                    term: term - 1
+                }
+            ),
+            []
+        );
         assert!(!supervisor.is_present(vip));
         let input = Input::Held { vip, until };
-        assert_eq!(report(&mut supervisor, &core, VipReport::Held { until, term }), [input]);
+        assert_eq!(
+            report(&mut supervisor, &core, VipReport::Held { until, term }),
+            [input]
+        );
         assert!(supervisor.is_present(vip));
     }
 
@@ -547,7 +697,13 @@ mod tests {
         let (mut supervisor, mut core, mut now) = supervisor();
         let vip = core.vips()[0].id();
         // The node loses the VIP and acquires it again.
-        core.handle(Input::HoldLost { vip, cause: Cause::GuardLost }, now);
+        core.handle(
+            Input::HoldLost {
+                vip,
+                cause: Cause::GuardLost,
+            },
+            now,
+        );
         loop {
             match core.poll_output() {
                 Some(Output::Order(_, VipOrder::Hold { term, .. })) if term > 1 => break,

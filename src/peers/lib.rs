@@ -7,8 +7,8 @@
 //! | 7780/udp | gossip | gossip thread | members |
 //! | 7781/udp | beacons: the advertisements of a holder | daemon | multicast group 239.255.77.81 |
 //!
-//! Beacons use the interfaces of the VIPs, all other datagrams the node's own address. So a member that can't receive the
-//! holder on one network can receive it on the other.
+//! Beacons use the interfaces of the VIPs, all other datagrams the node's own address. So a member
+//! that can't receive the holder on one network can receive it on the other.
 //!
 //! The path of a received datagram:
 //!
@@ -47,8 +47,8 @@ const _: () = assert!(config::MAX_VIPS <= message::MAX_ITEMS);
 const MAX_ADDRESSES: usize = 128;
 /// A member that another one received less than this ago is probably running.
 const RECENTLY_SEEN: Duration = Duration::from_secs(1);
-/// How long this node sends to an address that another member has mentioned. In this time the new node proves itself, or
-/// it is mentioned again.
+/// How long this node sends to an address that another member has mentioned. In this time the new
+/// node proves itself, or it is mentioned again.
 const MENTION_VALID: Duration = Duration::from_secs(5);
 
 /// More than fit into the usual buffer of a socket.
@@ -68,8 +68,8 @@ pub struct Peers {
     connections_envelope: Envelope,
     own_address: SocketAddr,
     addresses: BTreeMap<SocketAddr, Source>,
-    /// From where each member sends to this node's own address. The source of a beacon is an address of another interface,
-    /// and can be a VIP.
+    /// From where each member sends to this node's own address. The source of a beacon is an
+    /// address of another interface, and can be a VIP.
     senders: BTreeMap<MemberId, IpAddr>,
     /// When this node last answered a refused datagram.
     refusal_sent_at: Option<Time>,
@@ -88,7 +88,10 @@ enum Source {
 
 /// What a datagram was.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "nearly every datagram is an input")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every datagram is an input"
+)]
 pub enum Received {
     /// A message for the core.
     Input(Channel, Input),
@@ -124,12 +127,19 @@ pub struct Identity {
 
 impl Identity {
     fn envelope(&self, channel: Channel) -> Envelope {
-        Envelope::new(self.keyring.clone(), channel, member_id(&self.name), self.incarnation, self.cookies)
+        Envelope::new(
+            self.keyring.clone(),
+            channel,
+            member_id(&self.name),
+            self.incarnation,
+            self.cookies,
+        )
     }
 }
 
 impl Peers {
-    /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same address.
+    /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same
+    /// address.
     pub fn open(
         identity: &Identity,
         interfaces: &[String],
@@ -158,20 +168,34 @@ impl Peers {
 
     /// The state of each channel, for a new daemon.
     pub fn save(&self) -> Vec<SavedEnvelope> {
-        [&self.envelope, &self.beacon_envelope, &self.guard_envelope, &self.connections_envelope]
-            .map(Envelope::save)
-            .into()
+        [
+            &self.envelope,
+            &self.beacon_envelope,
+            &self.guard_envelope,
+            &self.connections_envelope,
+        ]
+        .map(Envelope::save)
+        .into()
     }
 
-    /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their grants stay valid.
-    pub fn restore(&mut self, saved: &[SavedEnvelope], senders: BTreeMap<MemberId, IpAddr>, now: Time) {
+    /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their
+    /// grants stay valid.
+    pub fn restore(
+        &mut self,
+        saved: &[SavedEnvelope],
+        senders: BTreeMap<MemberId, IpAddr>,
+        now: Time,
+    ) {
         let envelopes = [
             &mut self.envelope,
             &mut self.beacon_envelope,
             &mut self.guard_envelope,
             &mut self.connections_envelope,
         ];
-        envelopes.into_iter().zip(saved).for_each(|(envelope, saved)| envelope.restore(saved, now));
+        envelopes
+            .into_iter()
+            .zip(saved)
+            .for_each(|(envelope, saved)| envelope.restore(saved, now));
         self.add(senders.values().map(|ip| SocketAddr::new(*ip, PORT)));
         self.senders = senders;
         // The old daemon has received the same beacons. They would count as repeated ones.
@@ -188,7 +212,10 @@ impl Peers {
         let unicast = UnicastSocket::open(own_address, None)?;
         let gossip_socket = unicast.try_clone()?;
         // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
-        *self.gossip_socket.lock().unwrap_or_else(PoisonError::into_inner) = gossip_socket;
+        *self
+            .gossip_socket
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = gossip_socket;
         (self.unicast, self.own_address) = (unicast, own_address);
         self.addresses.remove(&own_address);
         Ok(())
@@ -214,7 +241,11 @@ impl Peers {
         self.add_from(Source::Configured, addresses)
     }
 
-    fn add_from(&mut self, source: Source, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
+    fn add_from(
+        &mut self,
+        source: Source,
+        addresses: impl IntoIterator<Item = SocketAddr>,
+    ) -> bool {
         let before = self.addresses.len();
         for address in addresses {
             let is_full = self.addresses.len() >= MAX_ADDRESSES;
@@ -224,7 +255,8 @@ impl Peers {
                     known.insert(best);
                 }
                 Entry::Vacant(unknown)
-                    if (!is_full || source == Source::Configured) && address != self.own_address =>
+                    if (!is_full || source == Source::Configured)
+                        && address != self.own_address =>
                 {
                     unknown.insert(source);
                 }
@@ -234,13 +266,19 @@ impl Peers {
         self.addresses.len() > before
     }
 
-    /// Adds members that another member has received lately. So nodes that start together find each other within one
-    /// round trip, without gossip.
+    /// Adds members that another member has received lately. So nodes that start together find each
+    /// other within one round trip, without gossip.
     fn add_mentioned(&mut self, last_seen: &[LastSeen], now: Time) {
-        self.addresses.retain(|_, source| !matches!(source, Source::Mentioned { until } if *until <= now));
+        self.addresses
+            .retain(|_, source| !matches!(source, Source::Mentioned { until } if *until <= now));
         let recent = last_seen.iter().filter(|member| member.age < RECENTLY_SEEN);
         let addresses = recent.map(|member| SocketAddr::new(member.address, PORT));
-        self.add_from(Source::Mentioned { until: now + MENTION_VALID }, addresses);
+        self.add_from(
+            Source::Mentioned {
+                until: now + MENTION_VALID,
+            },
+            addresses,
+        );
     }
 
     /// Removes the address of a member that is gone, unless the configuration names it.
@@ -262,28 +300,38 @@ impl Peers {
         self.addresses.keys().copied().collect()
     }
 
-    /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP. Returns the number of
-    /// unicast messages and of beacons.
+    /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP.
+    /// Returns the number of unicast messages and of beacons.
     pub fn advertise(&mut self, advertisement: Advertisement, holder: bool) -> (u64, u64) {
         let mut beacons = 0;
         if holder {
             // First, because the kernel renews the fence's lease when it sees the beacon leave.
-            let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
+            let beacon = Advertisement {
+                broadcast_sequence: None,
+                ..advertisement.clone()
+            };
             let body = message::encode(&Message::Advertisement(beacon));
             let datagrams = self.beacon_envelope.seal(&body, Route::BEACON);
-            beacons = datagrams.iter().map(|datagram| self.beacons.send(datagram)).min().unwrap_or(0);
+            beacons = datagrams
+                .iter()
+                .map(|datagram| self.beacons.send(datagram))
+                .min()
+                .unwrap_or(0);
         }
         let body = message::encode(&Message::Advertisement(advertisement));
         for address in self.addresses.keys() {
             let route = self.route_to(address.ip());
-            self.unicast.send(&self.envelope.seal(&body, route), *address);
+            self.unicast
+                .send(&self.envelope.seal(&body, route), *address);
         }
         (self.addresses.len() as u64, beacons)
     }
 
     /// Sends a message to one member.
     pub fn send(&mut self, to: IpAddr, message: &Message) {
-        let datagrams = self.envelope.seal(&message::encode(message), self.route_to(to));
+        let datagrams = self
+            .envelope
+            .seal(&message::encode(message), self.route_to(to));
         self.unicast.send(&datagrams, SocketAddr::new(to, PORT));
     }
 
@@ -294,7 +342,10 @@ impl Peers {
     }
 
     fn route_to(&self, to: IpAddr) -> Route {
-        Route { from: self.own_address.ip(), to }
+        Route {
+            from: self.own_address.ip(),
+            to,
+        }
     }
 
     /// For gossip, which uses the same port. It repeats what is lost.
@@ -314,16 +365,23 @@ impl Peers {
     /// Handles the next datagram. `None` if there is none.
     pub fn receive(&mut self, now: Time) -> Option<Received> {
         let mut length = 0;
-        let (channel, opened, from, age) = if let Some((datagram, from, age)) = self.unicast.receive() {
+        let (channel, opened, from, age) = if let Some((datagram, from, age)) =
+            self.unicast.receive()
+        {
             length = datagram.len();
             // The third byte of an envelope is its channel.
             let (channel, envelope) = match datagram.get(2).copied().and_then(Channel::from_repr) {
                 Some(Channel::Gossip) => return Some(Received::Gossip(datagram.to_vec(), from)),
                 Some(Channel::Guard) => (Channel::Guard, &mut self.guard_envelope),
-                Some(Channel::Connections) => (Channel::Connections, &mut self.connections_envelope),
+                Some(Channel::Connections) => {
+                    (Channel::Connections, &mut self.connections_envelope)
+                }
                 _ => (Channel::Advertisement, &mut self.envelope),
             };
-            let route = Route { from: from.ip(), to: self.own_address.ip() };
+            let route = Route {
+                from: from.ip(),
+                to: self.own_address.ip(),
+            };
             (channel, envelope.open(datagram, route, now), from, age)
         } else {
             let (datagram, from, age) = self.beacons.receive()?;
@@ -341,7 +399,11 @@ impl Peers {
             Ok(Opened::Data { body, .. }) if channel == Channel::Connections => {
                 Received::Connections(from.ip(), body)
             }
-            Ok(Opened::Data { sender, incarnation, body }) => {
+            Ok(Opened::Data {
+                sender,
+                incarnation,
+                body,
+            }) => {
                 if channel == Channel::Advertisement {
                     self.add([SocketAddr::new(from.ip(), PORT)]);
                 }
@@ -366,25 +428,37 @@ impl Peers {
         })
     }
 
-    /// A node without configured peers finds its cluster by the beacon of a holder: the query begins the handshake. It is shorter than
-    /// the beacon, so a recording with a forged sender address does not multiply traffic.
+    /// A node without configured peers finds its cluster by the beacon of a holder: the query
+    /// begins the handshake. It is shorter than the beacon, so a recording with a forged sender
+    /// address does not multiply traffic.
     fn contact_holder(&mut self, address: IpAddr) {
-        if !self.addresses.values().any(|source| *source == Source::Configured) {
+        if !self
+            .addresses
+            .values()
+            .any(|source| *source == Source::Configured)
+        {
             self.send(address, &Message::Query);
         }
     }
 
-    /// A node with another secret, cluster name or version, or with this node's name, may be unknown here. Then it would
-    /// receive nothing, and could not report why. Any datagram of this node shows it the difference.
+    /// A node with another secret, cluster name or version, or with this node's name, may be
+    /// unknown here. Then it would receive nothing, and could not report why. Any datagram of this
+    /// node shows it the difference.
     ///
-    /// The answer is shorter than the datagram. So two nodes do not answer each other again and again, and a forged
-    /// sender address does not multiply traffic.
+    /// The answer is shorter than the datagram. So two nodes do not answer each other again and
+    /// again, and a forged sender address does not multiply traffic.
     fn answer_refused(&mut self, reject: Reject, length: usize, from: SocketAddr, now: Time) {
-        let is_node =
-            matches!(reject, Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own);
-        let is_due = self.refusal_sent_at.is_none_or(|at| now.since(at) >= REFUSAL_INTERVAL);
+        let is_node = matches!(
+            reject,
+            Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own
+        );
+        let is_due = self
+            .refusal_sent_at
+            .is_none_or(|at| now.since(at) >= REFUSAL_INTERVAL);
         if is_node && is_due && !self.addresses.contains_key(&from) {
-            let answer = self.envelope.seal(&message::encode(&Message::Query), self.route_to(from.ip()));
+            let answer = self
+                .envelope
+                .seal(&message::encode(&Message::Query), self.route_to(from.ip()));
             if answer.concat().len() < length {
                 self.refusal_sent_at = Some(now);
                 self.unicast.send(&answer, from);
@@ -404,7 +478,10 @@ impl Peers {
         let message = message::decode(body)?;
         if channel == Channel::Guard {
             return match message {
-                Message::Resignation(resignation) => Ok(Input::GuardResigned { of: sender, resignation }),
+                Message::Resignation(resignation) => Ok(Input::GuardResigned {
+                    of: sender,
+                    resignation,
+                }),
                 _not_for_guards => Err(Reject::Malformed),
             };
         }
@@ -413,9 +490,12 @@ impl Peers {
                 return Err(Reject::Name);
             }
             // So its other channels need no handshake of their own.
-            self.beacon_envelope.accept_incarnation(sender, incarnation, now);
-            self.guard_envelope.accept_incarnation(sender, advertisement.guard, now);
-            self.connections_envelope.accept_incarnation(sender, incarnation, now);
+            self.beacon_envelope
+                .accept_incarnation(sender, incarnation, now);
+            self.guard_envelope
+                .accept_incarnation(sender, advertisement.guard, now);
+            self.connections_envelope
+                .accept_incarnation(sender, incarnation, now);
             self.add_mentioned(&advertisement.last_seen, now);
         }
         let address = if channel == Channel::Beacon {
@@ -424,7 +504,13 @@ impl Peers {
             self.senders.insert(sender, address);
             address
         };
-        Ok(Input::Received { from: sender, address, incarnation, message, age })
+        Ok(Input::Received {
+            from: sender,
+            address,
+            incarnation,
+            message,
+            age,
+        })
     }
 }
 

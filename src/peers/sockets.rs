@@ -15,7 +15,8 @@ use chinthe_config::Failure;
 use chinthe_wire::beacon;
 use chinthe_wire::seal::MAX_DATAGRAM;
 
-/// Bytes for datagrams that are not read yet. The kernel's default is too small for the resignations from 300 VIPs.
+/// Bytes for datagrams that are not read yet. The kernel's default is too small for the
+/// resignations from 300 VIPs.
 const RECEIVE_BUFFER: usize = 512 << 10;
 
 /// The request for the arrival time of the last datagram, as a `timespec`: socket(7).
@@ -49,7 +50,11 @@ impl UnicastSocket {
             ),
             _ => failure(&format!("{address}/udp can't be opened"), &source),
         })?;
-        Ok(Self { socket, buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() })
+        Ok(Self {
+            socket,
+            buffer: vec![0; MAX_DATAGRAM],
+            empty_at: Instant::now(),
+        })
     }
 
     /// Ignores errors: a lost datagram is repeated, or the next one replaces it.
@@ -64,11 +69,17 @@ impl UnicastSocket {
             self.empty_at = Instant::now();
             return None;
         };
-        Some((&self.buffer[..length], from, age_of_last(&self.socket, self.empty_at)))
+        Some((
+            &self.buffer[..length],
+            from,
+            age_of_last(&self.socket, self.empty_at),
+        ))
     }
 
     pub(super) fn try_clone(&self) -> Result<UdpSocket, Failure> {
-        self.socket.try_clone().map_err(|error| failure("can't copy a socket", &error))
+        self.socket
+            .try_clone()
+            .map_err(|error| failure("can't copy a socket", &error))
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
@@ -78,7 +89,8 @@ impl UnicastSocket {
 
 /// Port 7781/udp in the multicast group, on each interface with a VIP.
 pub(super) struct BeaconSockets {
-    /// By name: the kernel's number of the interface, and its socket. `None` while the interface is missing.
+    /// By name: the kernel's number of the interface, and its socket. `None` while the interface is
+    /// missing.
     interfaces: BTreeMap<String, Option<(u32, UdpSocket)>>,
     buffer: Vec<u8>,
     /// When no socket had a datagram.
@@ -89,8 +101,11 @@ const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
 
 impl BeaconSockets {
     pub(super) fn open(interfaces: &[String]) -> Result<Self, Failure> {
-        let mut sockets =
-            Self { interfaces: BTreeMap::new(), buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() };
+        let mut sockets = Self {
+            interfaces: BTreeMap::new(),
+            buffer: vec![0; MAX_DATAGRAM],
+            empty_at: Instant::now(),
+        };
         sockets.set_interfaces(interfaces)?;
         Ok(sockets)
     }
@@ -104,7 +119,8 @@ impl BeaconSockets {
         self.follow_interfaces()
     }
 
-    /// Opens sockets on interfaces that are new, and closes those of interfaces that are gone. Returns the first error.
+    /// Opens sockets on interfaces that are new, and closes those of interfaces that are gone.
+    /// Returns the first error.
     pub(super) fn follow_interfaces(&mut self) -> Result<(), Failure> {
         let mut result = Ok(());
         for (name, open) in &mut self.interfaces {
@@ -119,13 +135,19 @@ impl BeaconSockets {
 
     /// Sends a beacon on all interfaces, and returns on how many it succeeded.
     pub(super) fn send(&self, datagram: &[u8]) -> u64 {
-        self.sockets().filter(|socket| socket.send_to(datagram, GROUP).is_ok()).count() as u64
+        self.sockets()
+            .filter(|socket| socket.send_to(datagram, GROUP).is_ok())
+            .count() as u64
     }
 
     pub(super) fn receive(&mut self) -> Option<Datagram<'_>> {
         for (_, socket) in self.interfaces.values().flatten() {
             if let Ok((length, from)) = socket.recv_from(&mut self.buffer) {
-                return Some((&self.buffer[..length], from, age_of_last(socket, self.empty_at)));
+                return Some((
+                    &self.buffer[..length],
+                    from,
+                    age_of_last(socket, self.empty_at),
+                ));
             }
         }
         self.empty_at = Instant::now();
@@ -141,7 +163,8 @@ impl BeaconSockets {
     }
 }
 
-/// A socket belongs to one interface for good, so another interface with the same name needs a new one.
+/// A socket belongs to one interface for good, so another interface with the same name needs a new
+/// one.
 fn follow(name: &str, open: &mut Option<(u32, UdpSocket)>) -> io::Result<()> {
     let socket = socket(GROUP.into())?;
     let index = match name_to_index(&socket, name) {
@@ -151,16 +174,22 @@ fn follow(name: &str, open: &mut Option<(u32, UdpSocket)>) -> io::Result<()> {
     };
     if open.as_ref().map(|(index, _)| *index) != index {
         *open = None;
-        let opened = index.map(|index| open_on(socket, name, index)).transpose()?;
+        let opened = index
+            .map(|index| open_on(socket, name, index))
+            .transpose()?;
         *open = index.zip(opened);
     }
     Ok(())
 }
 
-/// How long ago the datagram arrived that was read last. A daemon that has stalled must not take old advertisements for new ones.
+/// How long ago the datagram arrived that was read last. A daemon that has stalled must not take
+/// old advertisements for new ones.
 #[allow(unsafe_code)]
 fn age_of_last(socket: &UdpSocket, empty_at: Instant) -> Duration {
-    let mut stamp = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut stamp = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: the kernel writes one `timespec`. The first call turns the time stamps on.
     if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS, &raw mut stamp) } != 0 {
         return Duration::ZERO;
@@ -184,15 +213,25 @@ fn open_on(socket: Socket, interface: &str, index: u32) -> io::Result<UdpSocket>
 }
 
 fn socket(address: SocketAddr) -> io::Result<Socket> {
-    Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))
+    Socket::new(
+        Domain::for_address(address),
+        Type::DGRAM.nonblocking().cloexec(),
+        Some(Protocol::UDP),
+    )
 }
 
 fn in_use(address: SocketAddr) -> Failure {
-    let hint = format!("`ss -lunp 'sport = :{}'` shows the program, perhaps another chinthe", address.port());
+    let hint = format!(
+        "`ss -lunp 'sport = :{}'` shows the program, perhaps another chinthe",
+        address.port()
+    );
     Failure::new(format!("{address} is in use"), hint)
 }
 
 /// A system call has failed in `step`.
 fn failure(step: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("{step}: {error}"), "`ip addr` shows the addresses of this machine")
+    Failure::new(
+        format!("{step}: {error}"),
+        "`ip addr` shows the addresses of this machine",
+    )
 }

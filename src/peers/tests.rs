@@ -57,16 +57,27 @@ fn wait_and_receive(peers: &mut Peers) -> Received {
             return received;
         }
         let sockets: Vec<_> = peers.sockets().collect();
-        let mut polled: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
-        let timeout = Timespec { tv_sec: 10, tv_nsec: 0 };
-        assert!(poll(&mut polled, Some(&timeout)).expect("poll works") > 0, "no datagram has arrived");
+        let mut polled: Vec<_> = sockets
+            .iter()
+            .map(|socket| PollFd::new(socket, PollFlags::IN))
+            .collect();
+        let timeout = Timespec {
+            tv_sec: 10,
+            tv_nsec: 0,
+        };
+        assert!(
+            poll(&mut polled, Some(&timeout)).expect("poll works") > 0,
+            "no datagram has arrived"
+        );
     }
 }
 
 /// The next message and its sender.
 fn receive_message(peers: &mut Peers) -> (MemberId, Message) {
     match wait_and_receive(peers) {
-        Received::Input(Channel::Advertisement, Input::Received { from, message, .. }) => (from, message),
+        Received::Input(Channel::Advertisement, Input::Received { from, message, .. }) => {
+            (from, message)
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -75,8 +86,14 @@ fn receive_message(peers: &mut Peers) -> (MemberId, Message) {
 fn handshake(a: &mut Peers, b: &mut Peers) {
     b.add([a.own_address]);
     b.advertise(advertisement("b", 9), false);
-    assert!(matches!(wait_and_receive(a), Received::Handshake), "a sends a challenge");
-    assert!(matches!(wait_and_receive(b), Received::Handshake), "b answers it");
+    assert!(
+        matches!(wait_and_receive(a), Received::Handshake),
+        "a sends a challenge"
+    );
+    assert!(
+        matches!(wait_and_receive(b), Received::Handshake),
+        "b answers it"
+    );
     assert!(matches!(wait_and_receive(a), Received::Proven));
 }
 
@@ -86,7 +103,13 @@ fn a_node_that_has_proven_itself_is_received_and_gets_advertisements() {
     handshake(&mut a, &mut b);
     assert_eq!(a.addresses(), [address(2)]);
     b.advertise(advertisement("b", 9), false);
-    assert_eq!(receive_message(&mut a), (member_id("b"), Message::Advertisement(advertisement("b", 9))));
+    assert_eq!(
+        receive_message(&mut a),
+        (
+            member_id("b"),
+            Message::Advertisement(advertisement("b", 9))
+        )
+    );
     b.send(address(1).ip(), &Message::Query);
     assert_eq!(receive_message(&mut a), (member_id("b"), Message::Query));
 }
@@ -102,7 +125,13 @@ fn a_node_that_another_member_mentions_gets_advertisements_for_a_while() {
     };
     // A running node, one that is long gone, and `a` itself.
     let last_seen = vec![seen(14, 100), seen(15, 5000), seen(12, 0)];
-    b.advertise(Advertisement { last_seen, ..advertisement("b", 9) }, false);
+    b.advertise(
+        Advertisement {
+            last_seen,
+            ..advertisement("b", 9)
+        },
+        false,
+    );
     receive_message(&mut a);
     assert_eq!(a.addresses(), [address(13), address(14)]);
     a.add_mentioned(&[], NOW + MENTION_VALID);
@@ -128,7 +157,10 @@ fn only_configured_addresses_stay_when_their_members_are_gone() {
     let mut a = open("a", 17, SECRET, "c");
     assert!(a.add_configured([address(18)]));
     assert!(a.add([address(18), address(19)]));
-    assert!(!a.add([address(17), address(18)]), "its own address and a known one are not new");
+    assert!(
+        !a.add([address(17), address(18)]),
+        "its own address and a known one are not new"
+    );
     a.remove(address(18).ip());
     a.remove(address(19).ip());
     assert_eq!(a.addresses(), [address(18)]);
@@ -137,19 +169,43 @@ fn only_configured_addresses_stay_when_their_members_are_gone() {
 #[test]
 fn a_guard_s_resignation_counts_after_its_daemon_has_advertised_the_guard() {
     let (mut a, mut b) = (open("a", 3, SECRET, "c"), open("b", 4, SECRET, "c"));
-    let resignation = Resignation { id: 0, vip: VipId(7), term: 3, successor: None };
+    let resignation = Resignation {
+        id: 0,
+        vip: VipId(7),
+        term: 3,
+        successor: None,
+    };
     let body = message::encode(&Message::Resignation(resignation));
-    let mut guard = Keyring::new(SECRET, "c").sealer(Channel::Guard, member_id("b"), Incarnation([9; 16]));
+    let mut guard =
+        Keyring::new(SECRET, "c").sealer(Channel::Guard, member_id("b"), Incarnation([9; 16]));
     let socket = UdpSocket::bind((Ipv4Addr::new(127, 77, 80, 4), 0)).expect("any port");
-    let route = Route { from: address(4).ip(), to: address(3).ip() };
-    socket.send_to(&guard.seal(&body, route).concat(), address(3)).expect("loopback works");
-    assert!(matches!(wait_and_receive(&mut a), Received::Handshake), "an unknown guard gets a challenge");
+    let route = Route {
+        from: address(4).ip(),
+        to: address(3).ip(),
+    };
+    socket
+        .send_to(&guard.seal(&body, route).concat(), address(3))
+        .expect("loopback works");
+    assert!(
+        matches!(wait_and_receive(&mut a), Received::Handshake),
+        "an unknown guard gets a challenge"
+    );
     handshake(&mut a, &mut b);
     b.advertise(advertisement("b", 9), false);
     receive_message(&mut a);
-    socket.send_to(&guard.seal(&body, route).concat(), address(3)).expect("loopback works");
-    let Received::Input(Channel::Guard, input) = wait_and_receive(&mut a) else { panic!("no input") };
-    assert_eq!(input, Input::GuardResigned { of: member_id("b"), resignation });
+    socket
+        .send_to(&guard.seal(&body, route).concat(), address(3))
+        .expect("loopback works");
+    let Received::Input(Channel::Guard, input) = wait_and_receive(&mut a) else {
+        panic!("no input")
+    };
+    assert_eq!(
+        input,
+        Input::GuardResigned {
+            of: member_id("b"),
+            resignation
+        }
+    );
 }
 
 #[test]
@@ -171,19 +227,29 @@ fn datagrams_of_strangers_are_rejected_with_the_reason() {
         }
     }
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("any port");
-    socket.send_to(b"hello", address(5)).expect("loopback works");
-    assert!(matches!(wait_and_receive(&mut a), Received::Rejected(_, Reject::Short, _)));
+    socket
+        .send_to(b"hello", address(5))
+        .expect("loopback works");
+    assert!(matches!(
+        wait_and_receive(&mut a),
+        Received::Rejected(_, Reject::Short, _)
+    ));
     assert!(a.addresses().is_empty(), "strangers get no advertisements");
 }
 
 #[test]
 fn a_stranger_learns_once_a_second_that_it_is_refused() {
-    let (mut a, mut stranger) =
-        (open("a", 20, SECRET, "c"), open("b", 21, b"another secret of thirty-two bytes", "c"));
+    let (mut a, mut stranger) = (
+        open("a", 20, SECRET, "c"),
+        open("b", 21, b"another secret of thirty-two bytes", "c"),
+    );
     stranger.add([address(20)]);
     for _ in 0..2 {
         stranger.advertise(advertisement("b", 9), false);
-        assert!(matches!(wait_and_receive(&mut a), Received::Rejected(_, Reject::Key, _)));
+        assert!(matches!(
+            wait_and_receive(&mut a),
+            Received::Rejected(_, Reject::Key, _)
+        ));
     }
     let Received::Rejected(_, Reject::Key, from) = wait_and_receive(&mut stranger) else {
         panic!("no refusal")
@@ -200,7 +266,10 @@ fn an_advertisement_under_another_node_s_name_is_rejected() {
     let (mut a, mut b) = (open("a", 9, SECRET, "c"), open("b", 10, SECRET, "c"));
     handshake(&mut a, &mut b);
     b.advertise(advertisement("a", 9), false);
-    assert!(matches!(wait_and_receive(&mut a), Received::Rejected(Channel::Advertisement, Reject::Name, _)));
+    assert!(matches!(
+        wait_and_receive(&mut a),
+        Received::Rejected(Channel::Advertisement, Reject::Name, _)
+    ));
 }
 
 #[test]
@@ -208,8 +277,14 @@ fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
     let _first = open("a", 11, SECRET, "c");
     let error = |address: IpAddr| {
         let identity = identity("x", address, 1, SECRET, "c");
-        Peers::open(&identity, &[], None).err().expect("a failure").message
+        Peers::open(&identity, &[], None)
+            .err()
+            .expect("a failure")
+            .message
     };
     assert!(error(address(11).ip()).ends_with("is in use"));
-    assert_eq!(error(Ipv4Addr::new(192, 0, 2, 1).into()), "192.0.2.1 is not an address of this machine");
+    assert_eq!(
+        error(Ipv4Addr::new(192, 0, 2, 1).into()),
+        "192.0.2.1 is not an address of this machine"
+    );
 }

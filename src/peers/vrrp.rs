@@ -14,7 +14,8 @@ use chinthe_wire::vrrp::{Advertisement, GROUP, GROUP_IPV6};
 
 /// The priority that makes all other routers BACKUP.
 pub const HIGHEST: u8 = 255;
-/// A MASTER answers this priority at once. Without that answer, a BACKUP takes over (RFC 9568 section 6.4).
+/// A MASTER answers this priority at once. Without that answer, a BACKUP takes over (RFC 9568
+/// section 6.4).
 pub const RESIGNED: u8 = 0;
 
 /// Routers drop advertisements with another TTL.
@@ -46,7 +47,11 @@ impl VrrpSocket {
             socket.set_multicast_loop_v4(false)?;
             socket.join_multicast_v4_n(&GROUP, &InterfaceIndexOrAddress::Index(index))?;
         }
-        Ok(Self { socket, interface: interface.to_owned(), vrrp: vrrp.clone() })
+        Ok(Self {
+            socket,
+            interface: interface.to_owned(),
+            vrrp: vrrp.clone(),
+        })
     }
 
     /// Whether the socket was opened with these settings.
@@ -54,21 +59,33 @@ impl VrrpSocket {
         self.vrrp == *vrrp && self.interface == interface
     }
 
-    /// The time between two of this node's advertisements. It is at most keepalived's interval: a BACKUP of version 3 uses the interval of
-    /// the last advertisement that it has received (RFC 9568 section 6.4.2), and the old MASTER's last one can cross this node's first.
+    /// The time between two of this node's advertisements. It is at most keepalived's interval: a
+    /// BACKUP of version 3 uses the interval of the last advertisement that it has received (RFC
+    /// 9568 section 6.4.2), and the old MASTER's last one can cross this node's first.
     pub fn interval(&self) -> Duration {
         self.advertised_interval().min(self.vrrp.interval)
     }
 
-    /// The interval in this node's advertisements. Routers of version 3 accept any: it is long enough for a failover between
-    /// chinthe nodes, and short enough for a quick way back.
+    /// The interval in this node's advertisements. Routers of version 3 accept any: it is long
+    /// enough for a failover between chinthe nodes, and short enough for a quick way back.
     fn advertised_interval(&self) -> Duration {
-        if self.vrrp.version == 2 { self.vrrp.interval } else { Duration::from_secs(1) }
+        if self.vrrp.version == 2 {
+            self.vrrp.interval
+        } else {
+            Duration::from_secs(1)
+        }
     }
 
     /// Sends an advertisement to all routers. Fails if it can be sent to none.
     pub fn send(&self, priority: u8) -> io::Result<()> {
-        let Vrrp { version, vrid, password, addresses, mut peers, .. } = self.vrrp.clone();
+        let Vrrp {
+            version,
+            vrid,
+            password,
+            addresses,
+            mut peers,
+            ..
+        } = self.vrrp.clone();
         let advertisement = Advertisement {
             version,
             vrid,
@@ -78,7 +95,11 @@ impl VrrpSocket {
             addresses,
         };
         if peers.is_empty() {
-            peers.push(if self.vrrp.is_ipv6() { GROUP_IPV6.into() } else { GROUP.into() });
+            peers.push(if self.vrrp.is_ipv6() {
+                GROUP_IPV6.into()
+            } else {
+                GROUP.into()
+            });
         }
         let mut results = Vec::new();
         for to in peers {
@@ -86,7 +107,10 @@ impl VrrpSocket {
                 Ok(from) if from == to => continue,
                 Ok(from) => self
                     .socket
-                    .send_to(&advertisement.encode(from, to), &SocketAddr::new(to, 0).into())
+                    .send_to(
+                        &advertisement.encode(from, to),
+                        &SocketAddr::new(to, 0).into(),
+                    )
                     .map(drop),
                 Err(error) => Err(error),
             });
@@ -103,12 +127,14 @@ impl VrrpSocket {
         Ok(std::net::UdpSocket::from(socket).local_addr()?.ip())
     }
 
-    /// Reads what has arrived. If a MASTER has advertised one of the addresses: whether it yields to this node's
-    /// advertisements, or why it may not.
+    /// Reads what has arrived. If a MASTER has advertised one of the addresses: whether it yields
+    /// to this node's advertisements, or why it may not.
     pub fn receive(&self) -> Option<Result<(), &'static str>> {
         let (mut buffer, mut latest) = ([0; 4200], None);
         for _ in 0..READ_LIMIT {
-            let Ok(length) = (&self.socket).read(&mut buffer) else { break };
+            let Ok(length) = (&self.socket).read(&mut buffer) else {
+                break;
+            };
             let read = if self.vrrp.is_ipv6() {
                 Advertisement::decode(&buffer[..length], true)
             } else {
@@ -132,10 +158,22 @@ impl VrrpSocket {
             (read.vrid != own.vrid, "it has another `vrid`"),
             (read.version != own.version, "it has another `version`"),
             (read.password != own.password, "it has another `auth_pass`"),
-            (own.version == 2 && read.interval != own.interval, "it has another `advertisement_interval`"),
-            (set(&read.addresses) != set(&own.addresses), "it has other `addresses`"),
-            (read.priority == HIGHEST, "it has priority 255, and needs a lower one"),
+            (
+                own.version == 2 && read.interval != own.interval,
+                "it has another `advertisement_interval`",
+            ),
+            (
+                set(&read.addresses) != set(&own.addresses),
+                "it has other `addresses`",
+            ),
+            (
+                read.priority == HIGHEST,
+                "it has priority 255, and needs a lower one",
+            ),
         ];
-        differences.into_iter().find(|(differs, _)| *differs).map_or(Ok(()), |(_, reason)| Err(reason))
+        differences
+            .into_iter()
+            .find(|(differs, _)| *differs)
+            .map_or(Ok(()), |(_, reason)| Err(reason))
     }
 }

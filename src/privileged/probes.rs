@@ -1,5 +1,5 @@
-//! Probes for features of `nf_tables`. They change no rule, and fail without `CAP_NET_ADMIN`. Any other error
-//! counts as a missing feature.
+//! Probes for features of `nf_tables`. They change no rule, and fail without `CAP_NET_ADMIN`. Any
+//! other error counts as a missing feature.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +16,9 @@ use crate::netlink::{Attributes, open_socket, request};
 pub fn has_egress_hook() -> io::Result<bool> {
     accepts(|name| {
         let mut table = Batch::rewrite(Family::Netdev, name, "");
-        let hook = table.hook(EGRESS, 0).nested(NFTA_HOOK_DEVS, &devices([&"lo".to_owned()]));
+        let hook = table
+            .hook(EGRESS, 0)
+            .nested(NFTA_HOOK_DEVS, &devices([&"lo".to_owned()]));
         table.add_base_chain("egress", "filter", &hook, "");
         table
     })
@@ -45,8 +47,8 @@ pub fn has_flowtables() -> io::Result<bool> {
 
 fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
     match try_table(table) {
-        // In a user namespace, some kernels also give this error for a rule that rewrites a packet. Only a
-        // missing capability gives it for an empty table.
+        // In a user namespace, some kernels also give this error for a rule that rewrites a packet.
+        // Only a missing capability gives it for an empty table.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             try_table(|name| Batch::rewrite(Family::Ipv4, name, "")).map(|()| false)
         }
@@ -58,5 +60,7 @@ fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
 fn try_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
     let mut batch = table(&TableName::new("chinthe_trial"));
     batch.add(Operation::RemoveTable, &Attributes::new());
-    request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?.accepted().map(drop)
+    request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?
+        .accepted()
+        .map(drop)
 }

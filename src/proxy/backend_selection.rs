@@ -16,34 +16,41 @@ use chinthe_wire::to_ipv6;
 /// The backends that may receive new connections, per service. A service without an entry has none.
 pub type Pools = BTreeMap<ServiceId, Pool>;
 
-/// The backends that may receive new connections of one service. The node decides whether these are the primaries
-/// or a backup (`node/services/pools.rs`).
+/// The backends that may receive new connections of one service. The node decides whether these are
+/// the primaries or a backup (`node/services/pools.rs`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pool {
     /// How the backends share the connections.
     pub balance: Balance,
     /// Share the connections by weight. A target with weight 0 receives none.
     pub targets: Vec<Target>,
-    /// Backends whose health checks succeed although clients' connections to them failed. They are used in this order, without
-    /// weights, while no target can take a connection.
+    /// Backends whose health checks succeed although clients' connections to them failed. They are
+    /// used in this order, without weights, while no target can take a connection.
     pub fallback: Vec<Target>,
-    /// A backend hasn't been checked yet. Clients without another backend wait for its first result.
+    /// A backend hasn't been checked yet. Clients without another backend wait for its first
+    /// result.
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// Open connections to these addresses are closed, because the backend is down or a replaced backup.
+    /// Open connections to these addresses are closed, because the backend is down or a replaced
+    /// backup.
     pub closed: Vec<SocketAddr>,
-    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected beside a usable one.
+    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected
+    /// beside a usable one.
     pub alive: Vec<SocketAddr>,
-    /// Open connections are also closed when their address leaves `alive`. After a reload or a lookup has
-    /// removed an address, no health check would notice that it is down.
+    /// Open connections are also closed when their address leaves `alive`. After a reload or a
+    /// lookup has removed an address, no health check would notice that it is down.
     pub closes_lost: bool,
 }
 
 impl Pool {
-    /// The addresses in the order in which they get connections in turn. After the last one, the first one follows.
+    /// The addresses in the order in which they get connections in turn. After the last one, the
+    /// first one follows.
     pub fn turns(&self) -> Vec<SocketAddr> {
-        self.cycle().into_iter().map(|index| self.targets[index].address).collect()
+        self.cycle()
+            .into_iter()
+            .map(|index| self.targets[index].address)
+            .collect()
     }
 
     /// The order of [`turns`](Self::turns), as indexes into `targets`.
@@ -66,15 +73,22 @@ pub struct Target {
     pub max_connections: Option<usize>,
     /// The header with the client's address, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
-    /// The first health check has no result yet. The target gets no connection, and the clients that belong to it wait. An
-    /// unspecified address stands for a name that is not resolved yet.
+    /// The first health check has no result yet. The target gets no connection, and the clients
+    /// that belong to it wait. An unspecified address stands for a name that is not resolved yet.
     pub is_unchecked: bool,
 }
 
 impl Target {
     /// A target without a limit.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
-        Self { backend, address, weight, max_connections: None, proxy_header: None, is_unchecked: false }
+        Self {
+            backend,
+            address,
+            weight,
+            max_connections: None,
+            proxy_header: None,
+            is_unchecked: false,
+        }
     }
 
     fn is_in(&self, tried: &[Tried]) -> bool {
@@ -82,7 +96,8 @@ impl Target {
     }
 }
 
-/// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open connections change.
+/// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
+/// connections change.
 #[derive(Debug, Default)]
 pub(super) struct PoolTable {
     services: Vec<BalancedPool>,
@@ -108,7 +123,8 @@ struct BalancedPool {
     unserved_since: Option<Time>,
 }
 
-/// What a connection has tried: an address of a backend. The backend's other addresses can still serve it.
+/// What a connection has tried: an address of a backend. The backend's other addresses can still
+/// serve it.
 type Tried = (BackendId, SocketAddr);
 
 /// What the choice of a backend depends on.
@@ -128,7 +144,9 @@ impl PoolTable {
         let ids: Vec<ServiceId> = services.ids().collect();
         services.remove_unused_loads();
         let pool = |id: &ServiceId| {
-            BalancedPool::new(pools.remove(id).unwrap_or_default(), |target| services.load(target))
+            BalancedPool::new(pools.remove(id).unwrap_or_default(), |target| {
+                services.load(target)
+            })
         };
         let mut pools: Vec<BalancedPool> = ids.iter().map(pool).collect();
         let now = now();
@@ -139,7 +157,10 @@ impl PoolTable {
         }
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
-        Self { services: pools, has_limits }
+        Self {
+            services: pools,
+            has_limits,
+        }
     }
 
     /// Whether a backend of any service has a limit of connections.
@@ -154,46 +175,72 @@ impl PoolTable {
 
     /// Whether the health checks have marked all backends of the service as down.
     pub(super) fn is_down(&self, service: ServiceIndex) -> bool {
-        self.services.get(service.position()).is_some_and(|service| service.is_down)
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.is_down)
     }
 
     /// Whether a backend of the service has not been checked yet.
     pub(super) fn has_unchecked(&self, service: ServiceIndex) -> bool {
-        self.services.get(service.position()).is_some_and(|service| service.has_unchecked)
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.has_unchecked)
     }
 
     /// Whether the service has targets that take turns.
     pub(super) fn has_targets(&self, service: ServiceIndex) -> bool {
-        self.services.get(service.position()).is_some_and(|service| !service.cycle.is_empty())
+        self.services
+            .get(service.position())
+            .is_some_and(|service| !service.cycle.is_empty())
     }
 
     /// Why UDP sessions can't stay at this address. `None` if they can.
-    pub(super) fn reason_to_leave(&self, service: ServiceIndex, address: SocketAddr) -> Option<End> {
-        match self.services.get(service.position()).filter(|service| service.alive.contains(&address)) {
-            Some(service) => service.closed.contains(&address).then_some(End::BackendReturned),
+    pub(super) fn reason_to_leave(
+        &self,
+        service: ServiceIndex,
+        address: SocketAddr,
+    ) -> Option<End> {
+        match self
+            .services
+            .get(service.position())
+            .filter(|service| service.alive.contains(&address))
+        {
+            Some(service) => service
+                .closed
+                .contains(&address)
+                .then_some(End::BackendReturned),
             None => Some(End::BackendDown),
         }
     }
 
     /// Whether the choice of a backend depends on the client's address.
     pub(super) fn needs_address(&self, service: ServiceIndex) -> bool {
-        self.services.get(service.position()).is_some_and(|service| service.balance == Balance::Source)
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.balance == Balance::Source)
     }
 
     /// Whether a backend with a limit may have another connection.
     pub(super) fn has_backend_below_limit(&self, service: ServiceIndex) -> bool {
-        let Some(service) = self.services.get(service.position()) else { return false };
-        service
-            .targets
-            .iter()
-            .any(|(target, load)| target.max_connections.is_some_and(|limit| load.open() < limit))
+        let Some(service) = self.services.get(service.position()) else {
+            return false;
+        };
+        service.targets.iter().any(|(target, load)| {
+            target
+                .max_connections
+                .is_some_and(|limit| load.open() < limit)
+        })
     }
 
     /// Whether the service has targets, and each has reached its limit of connections.
     pub(super) fn are_all_full(&self, service: ServiceIndex) -> bool {
-        let Some(service) = self.services.get(service.position()) else { return false };
+        let Some(service) = self.services.get(service.position()) else {
+            return false;
+        };
         let is_full = |(target, load): &(Target, Arc<Load>)| {
-            target.max_connections.is_some_and(|limit| load.open() >= limit)
+            target
+                .max_connections
+                .is_some_and(|limit| load.open() >= limit)
         };
         !service.targets.is_empty() && service.targets.iter().all(is_full)
     }
@@ -202,10 +249,18 @@ impl PoolTable {
     pub(super) fn closed_since(&self, before: &Self) -> Vec<(ServiceIndex, SocketAddr)> {
         let mut closed = Vec::new();
         for (index, (service, before)) in self.services.iter().zip(&before.services).enumerate() {
-            let new = service.closed.iter().filter(|address| !before.closed.contains(address));
-            let lost =
-                before.alive.iter().filter(|address| service.closes_lost && !service.alive.contains(address));
-            closed.extend(new.chain(lost).map(|address| (ServiceIndex::at(index), *address)));
+            let new = service
+                .closed
+                .iter()
+                .filter(|address| !before.closed.contains(address));
+            let lost = before
+                .alive
+                .iter()
+                .filter(|address| service.closes_lost && !service.alive.contains(address));
+            closed.extend(
+                new.chain(lost)
+                    .map(|address| (ServiceIndex::at(index), *address)),
+            );
         }
         closed
     }
@@ -231,8 +286,10 @@ impl PoolTable {
         loop {
             let Choice { index, open } = service.choose(client, tried)?;
             let (target, load) = &service.targets[index];
-            // Other workers choose at the same time. If the number of connections matters, it must still be the same.
-            let matters = target.max_connections.is_some() || service.balance.compares_connections();
+            // Other workers choose at the same time. If the number of connections matters, it must
+            // still be the same.
+            let matters =
+                target.max_connections.is_some() || service.balance.compares_connections();
             if !matters {
                 load.add_one();
             } else if !load.add_one_to(open) {
@@ -243,7 +300,9 @@ impl PoolTable {
     }
 
     fn has_another(&self, service: ServiceIndex, client: Client, tried: &[Tried]) -> bool {
-        self.services.get(service.position()).is_some_and(|service| service.choose(client, tried).is_some())
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.choose(client, tried).is_some())
     }
 }
 
@@ -274,7 +333,8 @@ impl BalancedPool {
 
     /// The best target that is not in `tried` and has not reached its limit.
     ///
-    /// A retry does not take a turn. Until the core has ejected a dead backend, the next one in the cycle gets its share.
+    /// A retry does not take a turn. Until the core has ejected a dead backend, the next one in the
+    /// cycle gets its share.
     fn choose(&self, client: Client, tried: &[Tried]) -> Option<Choice> {
         let main = self.targets.len() - self.fallback;
         let usable = |index: usize| {
@@ -287,25 +347,37 @@ impl BalancedPool {
         let in_turn = |turn: usize| {
             let start = turn.checked_rem(self.cycle.len()).unwrap_or(0);
             let (before, from_turn) = self.cycle.split_at(start);
-            from_turn.iter().chain(before).find_map(|index| usable(*index))
+            from_turn
+                .iter()
+                .chain(before)
+                .find_map(|index| usable(*index))
         };
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
             (Balance::First, _) => {
-                // A failed attempt leads to no later backend. Only the health checks and the limits do.
-                let is_own = |index: &usize| self.targets[*index].0.is_in(tried) || usable(*index).is_some();
+                // A failed attempt leads to no later backend. Only the health checks and the limits
+                // do.
+                let is_own =
+                    |index: &usize| self.targets[*index].0.is_in(tried) || usable(*index).is_some();
                 (0..main).filter(weighted).find(is_own).and_then(usable)
             }
             (Balance::LeastConnections, _) => {
-                // The search starts at another backend each time, so that equal ones get connections in turn.
+                // The search starts at another backend each time, so that equal ones get
+                // connections in turn.
                 let rotated = (0..main).map(|offset| (client.turn % main + offset) % main);
-                rotated.filter(weighted).filter_map(usable).min_by(|a, b| self.compare_connections(*a, *b))
+                rotated
+                    .filter(weighted)
+                    .filter_map(usable)
+                    .min_by(|a, b| self.compare_connections(*a, *b))
             }
             (Balance::Random, _) => {
                 // The power of two choices: of two random backends, the one with fewer connections.
-                let two = [0, 1].map(|which| in_turn(mix((2 * client.turn + which) as u64) as usize));
-                two.into_iter().flatten().min_by(|a, b| self.compare_connections(*a, *b))
+                let two =
+                    [0, 1].map(|which| in_turn(mix((2 * client.turn + which) as u64) as usize));
+                two.into_iter()
+                    .flatten()
+                    .min_by(|a, b| self.compare_connections(*a, *b))
             }
             (Balance::Source, Some(address)) => {
                 let choices = (0..main).filter(weighted).filter_map(usable);
@@ -317,15 +389,17 @@ impl BalancedPool {
         chosen.filter(|choice| !self.targets[choice.index].0.is_unchecked)
     }
 
-    /// Compares the connections of two targets, relative to their weights, as they would be with another one.
+    /// Compares the connections of two targets, relative to their weights, as they would be with
+    /// another one.
     fn compare_connections(&self, a: Choice, b: Choice) -> Ordering {
         let weight = |choice: Choice| usize::from(self.targets[choice.index].0.weight);
         ((a.open + 1) * weight(b)).cmp(&((b.open + 1) * weight(a)))
     }
 }
 
-/// How well a client and a target fit (rendezvous hashing). The client gets the target with the highest score. If that one is lost,
-/// only its own clients change. The result is the same on every node.
+/// How well a client and a target fit (rendezvous hashing). The client gets the target with the
+/// highest score. If that one is lost, only its own clients change. The result is the same on every
+/// node.
 fn score(client: IpAddr, target: &Target) -> f64 {
     if target.address.ip().is_unspecified() {
         // Each client may belong to one of the addresses that the lookup finds.
@@ -335,7 +409,9 @@ fn score(client: IpAddr, target: &Target) -> f64 {
         .map(|ip| to_ipv6(ip).to_bits())
         .into_iter()
         .flat_map(|bits| [(bits >> 64) as u64, bits as u64]);
-    let hash = parts.chain([target.address.port().into()]).fold(0, |hash, part| mix(hash ^ part));
+    let hash = parts
+        .chain([target.address.port().into()])
+        .fold(0, |hash, part| mix(hash ^ part));
     // Evenly distributed between 0 and 1, both excluded.
     let share = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
     -f64::from(target.weight) / share.ln()
@@ -364,7 +440,9 @@ impl Load {
 
     /// Counts one more connection. False if another worker has changed the number from `open`.
     fn add_one_to(&self, open: usize) -> bool {
-        self.0.compare_exchange(open, open + 1, Relaxed, Relaxed).is_ok()
+        self.0
+            .compare_exchange(open, open + 1, Relaxed, Relaxed)
+            .is_ok()
     }
 
     pub(super) fn remove_one(&self) {
@@ -411,8 +489,18 @@ pub(super) struct BackendSelection {
 impl BackendSelection {
     /// `address` is that of the client, if [`PoolTable::needs_address`].
     pub(super) fn new(service: ServiceIndex, turn: usize, address: Option<IpAddr>) -> Self {
-        let client = Client { turn, address, waits_for_check: true };
-        Self { service, client, tried: Vec::new(), slow: Vec::new(), is_second_chance: false }
+        let client = Client {
+            turn,
+            address,
+            waits_for_check: true,
+        };
+        Self {
+            service,
+            client,
+            tried: Vec::new(),
+            slow: Vec::new(),
+            is_second_chance: false,
+        }
     }
 
     /// Lets the client have the next best target instead of an unchecked one.
@@ -432,11 +520,18 @@ impl BackendSelection {
         pools.take(self.service, self.client, &self.tried)
     }
 
-    /// After [`next`](Self::next) has found none: whether a backend is left that is unchecked or has reached its limit of connections.
+    /// After [`next`](Self::next) has found none: whether a backend is left that is unchecked or
+    /// has reached its limit of connections.
     pub(super) fn awaits_permit(&self, pools: &PoolTable) -> bool {
-        let Some(service) = pools.services.get(self.service.position()) else { return false };
+        let Some(service) = pools.services.get(self.service.position()) else {
+            return false;
+        };
         let retries_own = service.balance == Balance::First && self.is_retry();
-        !retries_own && service.targets.iter().any(|(target, _)| !target.is_in(&self.tried))
+        !retries_own
+            && service
+                .targets
+                .iter()
+                .any(|(target, _)| !target.is_in(&self.tried))
     }
 
     /// Excludes a target to which the connect failed.
@@ -449,7 +544,8 @@ impl BackendSelection {
         self.tried.clear();
     }
 
-    /// Excludes a target whose answer is overdue, if there is another one to try. Returns whether there is.
+    /// Excludes a target whose answer is overdue, if there is another one to try. Returns whether
+    /// there is.
     pub(super) fn exclude_slow(&mut self, target: Target, pools: &PoolTable) -> bool {
         self.exclude(target);
         let has_another = pools.has_another(self.service, self.client, &self.tried);
@@ -485,13 +581,20 @@ mod tests {
     }
 
     fn pool_table(targets: Vec<Target>, fallback: Vec<Target>) -> PoolTable {
-        table(Pool { targets, fallback, ..Pool::default() })
+        table(Pool {
+            targets,
+            fallback,
+            ..Pool::default()
+        })
     }
 
     fn table(pool: Pool) -> PoolTable {
         let mut services = ServiceTable::default();
         let load_of = |target: &Target| services.load(target);
-        PoolTable { services: vec![BalancedPool::new(pool, load_of)], has_limits: false }
+        PoolTable {
+            services: vec![BalancedPool::new(pool, load_of)],
+            has_limits: false,
+        }
     }
 
     /// The order in which a connection tries the backends when every attempt fails.
@@ -507,16 +610,27 @@ mod tests {
 
     #[test]
     fn a_connection_tries_each_target_and_then_each_fallback_once() {
-        let pools =
-            pool_table(vec![target(0, 1), target(2, 2), target(4, 0)], vec![target(1, 1), target(2, 1)]);
+        let pools = pool_table(
+            vec![target(0, 1), target(2, 2), target(4, 0)],
+            vec![target(1, 1), target(2, 1)],
+        );
         assert_eq!(attempts(&pools, 0), [2, 0, 1]);
         assert_eq!(attempts(&pools, 1), [0, 2, 1]);
     }
 
     #[test]
     fn a_connection_tries_each_address_of_a_backend() {
-        let at = |port| Target { address: (Ipv4Addr::LOCALHOST, port).into(), ..target(1, 1) };
-        assert_eq!(attempts(&pool_table(vec![at(80), at(81), target(2, 1)], vec![at(82)]), 0), [1, 1, 2, 1]);
+        let at = |port| Target {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            ..target(1, 1)
+        };
+        assert_eq!(
+            attempts(
+                &pool_table(vec![at(80), at(81), target(2, 1)], vec![at(82)]),
+                0
+            ),
+            [1, 1, 2, 1]
+        );
     }
 
     #[test]
@@ -527,9 +641,16 @@ mod tests {
     #[test]
     fn connections_to_a_removed_address_are_closed_if_the_pool_asks_for_it() {
         let [kept, removed] = [80, 81].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let before = table(Pool { alive: vec![kept, removed], ..Pool::default() });
+        let before = table(Pool {
+            alive: vec![kept, removed],
+            ..Pool::default()
+        });
         for (closes_lost, expected) in [(false, vec![]), (true, vec![(SERVICE, removed)])] {
-            let after = table(Pool { alive: vec![kept], closes_lost, ..Pool::default() });
+            let after = table(Pool {
+                alive: vec![kept],
+                closes_lost,
+                ..Pool::default()
+            });
             assert_eq!(after.closed_since(&before), expected);
         }
     }
@@ -542,10 +663,15 @@ mod tests {
 
     /// The backends of this many clients, whose connections stay open.
     fn chosen(balance: Balance, targets: Vec<Target>, clients: u32) -> Vec<u64> {
-        let pools = table(Pool { balance, targets, ..Pool::default() });
+        let pools = table(Pool {
+            balance,
+            targets,
+            ..Pool::default()
+        });
         let choose = |client: u32| {
             let address = Some(Ipv4Addr::from_bits(client).into());
-            let (target, permit) = BackendSelection::new(SERVICE, client as usize, address).next(&pools)?;
+            let (target, permit) =
+                BackendSelection::new(SERVICE, client as usize, address).next(&pools)?;
             permit.keep();
             Some(target.backend.0)
         };
@@ -558,14 +684,28 @@ mod tests {
 
     #[test]
     fn with_leastconn_open_connections_follow_the_weights_exactly() {
-        let chosen = chosen(Balance::LeastConnections, vec![target(0, 1), target(1, 2), target(2, 0)], 300);
-        assert_eq!([0, 1, 2].map(|backend| count(&chosen, backend)), [100, 200, 0]);
+        let chosen = chosen(
+            Balance::LeastConnections,
+            vec![target(0, 1), target(1, 2), target(2, 0)],
+            300,
+        );
+        assert_eq!(
+            [0, 1, 2].map(|backend| count(&chosen, backend)),
+            [100, 200, 0]
+        );
     }
 
     #[test]
     fn with_leastconn_a_backend_with_two_addresses_gets_no_more_and_no_less() {
-        let at = |port| Target { address: (Ipv4Addr::LOCALHOST, port).into(), ..target(1, 1) };
-        let chosen = chosen(Balance::LeastConnections, vec![target(0, 2), at(80), at(81)], 300);
+        let at = |port| Target {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            ..target(1, 1)
+        };
+        let chosen = chosen(
+            Balance::LeastConnections,
+            vec![target(0, 2), at(80), at(81)],
+            300,
+        );
         assert_eq!([0, 1].map(|backend| count(&chosen, backend)), [150, 150]);
     }
 
@@ -577,36 +717,60 @@ mod tests {
             ..target(1, 1)
         };
         let targets = vec![at(80), at(81)];
-        let pools = table(Pool { balance: Balance::LeastConnections, targets, ..Pool::default() });
+        let pools = table(Pool {
+            balance: Balance::LeastConnections,
+            targets,
+            ..Pool::default()
+        });
         let connect = |turn| BackendSelection::new(SERVICE, turn, None).next(&pools);
         let mut open: Vec<_> = (0..9).map_while(connect).collect();
         assert_eq!(open.len(), 6);
         open.retain(|(target, _)| target.address.port() == 80);
         open.pop();
         let next: Vec<_> = (0..2).map_while(connect).collect();
-        assert_eq!(next.iter().map(|(target, _)| target.address.port()).collect::<Vec<_>>(), [81, 81]);
+        assert_eq!(
+            next.iter()
+                .map(|(target, _)| target.address.port())
+                .collect::<Vec<_>>(),
+            [81, 81]
+        );
     }
 
     #[test]
     fn with_first_a_backend_is_used_when_the_ones_before_have_reached_their_limits() {
-        let limited = |backend| Target { max_connections: Some(2), ..target(backend, 1) };
-        assert_eq!(chosen(Balance::First, vec![limited(0), limited(1)], 9), [0, 0, 1, 1]);
+        let limited = |backend| Target {
+            max_connections: Some(2),
+            ..target(backend, 1)
+        };
+        assert_eq!(
+            chosen(Balance::First, vec![limited(0), limited(1)], 9),
+            [0, 0, 1, 1]
+        );
     }
 
     #[test]
     fn with_random_all_backends_get_about_their_share() {
-        let chosen = chosen(Balance::Random, vec![target(0, 1), target(1, 1), target(2, 2)], 4000);
+        let chosen = chosen(
+            Balance::Random,
+            vec![target(0, 1), target(1, 1), target(2, 2)],
+            4000,
+        );
         for (backend, share) in [(0, 1000), (1, 1000), (2, 2000)] {
             let count = count(&chosen, backend);
-            assert!(count.abs_diff(share) < share / 20, "{count} instead of {share}");
+            assert!(
+                count.abs_diff(share) < share / 20,
+                "{count} instead of {share}"
+            );
         }
         assert_ne!(chosen[..8], [0, 1, 2, 2, 0, 1, 2, 2]);
     }
 
     #[test]
     fn with_source_a_lost_backend_moves_only_its_own_clients() {
-        let at =
-            |backend: u64| Target { address: ([192, 0, 2, backend as u8], 80).into(), ..target(backend, 1) };
+        let at = |backend: u64| Target {
+            address: ([192, 0, 2, backend as u8], 80).into(),
+            ..target(backend, 1)
+        };
         let before = chosen(Balance::Source, vec![at(0), at(1), at(2), at(3)], 4000);
         let after = chosen(Balance::Source, vec![at(0), at(1), at(3)], 4000);
         for (before, after) in before.iter().zip(&after) {
@@ -614,23 +778,41 @@ mod tests {
         }
         for backend in [0, 1, 2, 3] {
             let count = count(&before, backend);
-            assert!(count.abs_diff(1000) < 150, "{count} clients for one of four backends");
+            assert!(
+                count.abs_diff(1000) < 150,
+                "{count} clients for one of four backends"
+            );
         }
     }
 
     #[test]
     fn clients_that_belong_to_an_unchecked_backend_wait_and_the_others_get_their_own() {
-        let at =
-            |backend: u64| Target { address: ([192, 0, 2, backend as u8], 80).into(), ..target(backend, 1) };
+        let at = |backend: u64| Target {
+            address: ([192, 0, 2, backend as u8], 80).into(),
+            ..target(backend, 1)
+        };
         for balance in [Balance::First, Balance::Source] {
             for unchecked in [0, 1] {
-                let targets = [0, 1].map(|id| Target { is_unchecked: id == unchecked, ..at(id) }).into();
-                let pools = table(Pool { balance, targets, ..Pool::default() });
+                let targets = [0, 1]
+                    .map(|id| Target {
+                        is_unchecked: id == unchecked,
+                        ..at(id)
+                    })
+                    .into();
+                let pools = table(Pool {
+                    balance,
+                    targets,
+                    ..Pool::default()
+                });
                 for (client, own) in (0..).zip(chosen(balance, vec![at(0), at(1)], 50)) {
                     let mut selection =
                         BackendSelection::new(SERVICE, 0, Some(Ipv4Addr::from_bits(client).into()));
-                    let backend = |next: Option<(Target, _)>| next.map(|(target, _)| target.backend.0);
-                    assert_eq!(backend(selection.next(&pools)), (own != unchecked).then_some(own));
+                    let backend =
+                        |next: Option<(Target, _)>| next.map(|(target, _)| target.backend.0);
+                    assert_eq!(
+                        backend(selection.next(&pools)),
+                        (own != unchecked).then_some(own)
+                    );
                     selection.skip_unchecked();
                     assert_eq!(backend(selection.next(&pools)), Some(1 - unchecked));
                 }

@@ -1,29 +1,41 @@
 //! Smooth weighted round robin, as in nginx.
 //!
-//! A target with weight 3 does not get three connections in a row: its turns are spread over the cycle. The cycle is
-//! computed when weights change. Workers then share one atomic counter and need no lock.
+//! A target with weight 3 does not get three connections in a row: its turns are spread over the
+//! cycle. The cycle is computed when weights change. Workers then share one atomic counter and need
+//! no lock.
 
 /// The order in which connections use the targets, as indexes into `weights`.
 ///
-/// Index `i` occurs `weights[i] / gcd(weights)` times. The cycle is empty if all weights are 0. The computation takes
-/// (length of the cycle) × (number of weights) steps.
+/// Index `i` occurs `weights[i] / gcd(weights)` times. The cycle is empty if all weights are 0. The
+/// computation takes (length of the cycle) × (number of weights) steps.
 pub(super) fn cycle(weights: &[u16]) -> Vec<usize> {
-    let divisor = weights.iter().copied().map(i64::from).fold(0, greatest_common_divisor);
+    let divisor = weights
+        .iter()
+        .copied()
+        .map(i64::from)
+        .fold(0, greatest_common_divisor);
     if divisor == 0 {
         return Vec::new();
     }
-    let weights: Vec<i64> = weights.iter().map(|weight| i64::from(*weight) / divisor).collect();
+    let weights: Vec<i64> = weights
+        .iter()
+        .map(|weight| i64::from(*weight) / divisor)
+        .collect();
     let length: i64 = weights.iter().sum();
     let mut credits = vec![0; weights.len()];
-    (0..length).map(|_| next(&weights, &mut credits, length)).collect()
+    (0..length)
+        .map(|_| next(&weights, &mut credits, length))
+        .collect()
 }
 
-/// Adds each weight to its credit, then chooses the highest credit and subtracts the sum of all weights from it.
+/// Adds each weight to its credit, then chooses the highest credit and subtracts the sum of all
+/// weights from it.
 fn next(weights: &[i64], credits: &mut [i64], sum: i64) -> usize {
     let mut highest = 0;
     for index in 0..weights.len() {
         credits[index] += weights[index];
-        // Of equal credits the first one wins, so equal weights follow the order of the configuration.
+        // Of equal credits the first one wins, so equal weights follow the order of the
+        // configuration.
         if credits[index] > credits[highest] {
             highest = index;
         }
@@ -33,7 +45,11 @@ fn next(weights: &[i64], credits: &mut [i64], sum: i64) -> usize {
 }
 
 fn greatest_common_divisor(a: i64, b: i64) -> i64 {
-    if b == 0 { a } else { greatest_common_divisor(b, a % b) }
+    if b == 0 {
+        a
+    } else {
+        greatest_common_divisor(b, a % b)
+    }
 }
 
 #[cfg(test)]

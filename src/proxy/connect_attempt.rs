@@ -28,8 +28,8 @@ pub(super) struct ConnectAttempt {
 }
 
 impl ConnectAttempt {
-    /// Ends the attempt. The backend may have accepted the connection by now. A reset frees the local port at once; an end
-    /// of stream would keep it for a minute (`TIME_WAIT`).
+    /// Ends the attempt. The backend may have accepted the connection by now. A reset frees the
+    /// local port at once; an end of stream would keep it for a minute (`TIME_WAIT`).
     pub(super) fn abandon(self) {
         self.side.reset();
     }
@@ -44,11 +44,19 @@ pub(super) enum StartError {
 }
 
 /// Starts to connect to `address` without waiting for the answer.
-pub(super) fn start(address: SocketAddr, congestion_control: Option<&str>) -> Result<TcpStream, StartError> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))
-        .map_err(|error| start_error(&error))?;
+pub(super) fn start(
+    address: SocketAddr,
+    congestion_control: Option<&str>,
+) -> Result<TcpStream, StartError> {
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        Some(Protocol::TCP),
+    )
+    .map_err(|error| start_error(&error))?;
     if let Some(name) = congestion_control {
-        // The kernel can reserve it for privileged processes. Then this direction has the kernel's default.
+        // The kernel can reserve it for privileged processes. Then this direction has the kernel's
+        // default.
         let _ = socket.set_tcp_congestion(name.as_bytes());
     }
     match socket.connect(&address.into()) {
@@ -69,17 +77,22 @@ pub(super) enum Connected {
 
 /// The result of a connect, after the socket has become writable.
 ///
-/// A reset without data counts as refused: the backend's listener is closing or overloaded. The backend has received
-/// nothing yet, so another one can serve the client.
+/// A reset without data counts as refused: the backend's listener is closing or overloaded. The
+/// backend has received nothing yet, so another one can serve the client.
 ///
-/// `has_error` is epoll's error flag. Without it the system call that fetches the error is not needed.
+/// `has_error` is epoll's error flag. Without it the system call that fetches the error is not
+/// needed.
 pub(super) fn result(
     socket: &TcpStream,
     has_error: bool,
     address: SocketAddr,
     remote: &mut BTreeSet<IpAddr>,
 ) -> Result<Connected, ConnectFailure> {
-    match if has_error { socket.take_error() } else { Ok(None) } {
+    match if has_error {
+        socket.take_error()
+    } else {
+        Ok(None)
+    } {
         Ok(None) if is_connected_to_itself(socket, address, remote) => Err(ConnectFailure::Refused),
         Ok(None) => Ok(Connected::Open),
         Ok(Some(error))
@@ -92,13 +105,20 @@ pub(super) fn result(
     }
 }
 
-/// If no process listens on a local port, the kernel may choose that port as the source port. TCP's simultaneous open
-/// then connects the socket to itself. `remote` collects the addresses that differ from their source address; they need no system call.
-fn is_connected_to_itself(socket: &TcpStream, address: SocketAddr, remote: &mut BTreeSet<IpAddr>) -> bool {
+/// If no process listens on a local port, the kernel may choose that port as the source port. TCP's
+/// simultaneous open then connects the socket to itself. `remote` collects the addresses that
+/// differ from their source address; they need no system call.
+fn is_connected_to_itself(
+    socket: &TcpStream,
+    address: SocketAddr,
+    remote: &mut BTreeSet<IpAddr>,
+) -> bool {
     if address.port() < UNPRIVILEGED_PORTS || remote.contains(&address.ip()) {
         return false;
     }
-    let Ok(local) = socket.local_addr() else { return false };
+    let Ok(local) = socket.local_addr() else {
+        return false;
+    };
     remote.extend((local.ip() != address.ip()).then_some(address.ip()));
     local == address
 }
@@ -147,7 +167,8 @@ fn failure(error: &io::Error) -> ConnectFailure {
 /// How long connects to one backend usually take.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ConnectTime {
-    /// Moving average with a factor of 1/8, as TCP's round-trip time (RFC 6298, section 2). `None` before the first.
+    /// Moving average with a factor of 1/8, as TCP's round-trip time (RFC 6298, section 2). `None`
+    /// before the first.
     average: Option<Duration>,
 }
 
@@ -166,7 +187,8 @@ impl ConnectTime {
     }
 }
 
-/// Longer than a connect takes within a site, and shorter than TCP's first retransmission of a SYN (1 s).
+/// Longer than a connect takes within a site, and shorter than TCP's first retransmission of a SYN
+/// (1 s).
 const MIN_OVERDUE: Duration = Duration::from_millis(100);
 
 /// A connect is overdue when it takes this many times the average.
@@ -205,7 +227,9 @@ mod tests {
         let result = connect_to(|listener| {
             let (mut stream, _) = listener.accept().unwrap();
             stream.write_all(b"busy").unwrap();
-            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+            SockRef::from(&stream)
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
         });
         assert_eq!(result, Ok(Connected::Reset));
     }
@@ -219,7 +243,10 @@ mod tests {
     #[test]
     fn without_a_free_port_towards_one_backend_another_one_can_be_tried() {
         let result = start_error(&Errno::ADDRNOTAVAIL.into());
-        assert!(matches!(result, StartError::Failed(ConnectFailure::NoPort)), "{result:?}");
+        assert!(
+            matches!(result, StartError::Failed(ConnectFailure::NoPort)),
+            "{result:?}"
+        );
     }
 
     #[test]

@@ -46,7 +46,8 @@ pub(super) struct Connection {
     origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
-    /// Whether the connection is in the worker's queue of connections that can continue immediately.
+    /// Whether the connection is in the worker's queue of connections that can continue
+    /// immediately.
     pub(super) is_queued: bool,
     /// Whether TCP keepalive is switched on for both sides.
     has_keepalive: bool,
@@ -71,7 +72,8 @@ enum Stage {
 enum Awaited {
     /// A backend that becomes usable.
     Backend,
-    /// A free permit at a backend that has reached its limit, or the first check of the client's own backend.
+    /// A free permit at a backend that has reached its limit, or the first check of the client's
+    /// own backend.
     Permit,
     /// The next attempts, because all backends have failed.
     Retry,
@@ -105,8 +107,8 @@ const CLIENT_GONE: Outcome = Outcome::Close(End::Rejected(Rejection::ClientGone)
 /// A proxy sends its header at once. This time allows for retransmissions.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keepalive costs eight system calls, so only connections of this age get it. No `keepalive` is shorter, and the kernel counts its
-/// time from the last packet.
+/// Keepalive costs eight system calls, so only connections of this age get it. No `keepalive` is
+/// shorter, and the kernel counts its time from the last packet.
 const KEEPALIVE_AGE: Duration = Duration::from_secs(1);
 
 const NO_HEADER: Outcome = Outcome::Close(End::Rejected(Rejection::ProxyHeader));
@@ -121,7 +123,8 @@ struct Origin {
 }
 
 impl Connection {
-    /// Starts to connect an accepted client to a backend. Returns `None` if the client is refused or gone.
+    /// Starts to connect an accepted client to a backend. Returns `None` if the client is refused
+    /// or gone.
     pub(super) fn accept(
         client: TcpStream,
         has_waited: bool,
@@ -134,15 +137,28 @@ impl Connection {
             context.note_client(service, &client);
         }
         let (mut origin, mut needs_header) = (None, false);
-        // A client that has waited in the queue may be gone. `peer_addr` shows that before a backend gets a connection for it.
+        // A client that has waited in the queue may be gone. `peer_addr` shows that before a
+        // backend gets a connection for it.
         if has_waited || context.has_rules_for_addresses(service) {
-            let permit = client.peer_addr().map_err(|_| Rejection::ClientGone).and_then(|address| {
-                needs_header = context.needs_header(service, address.ip());
-                if needs_header { Ok(None) } else { context.take_permit(service, address.ip()) }
-            });
+            let permit = client
+                .peer_addr()
+                .map_err(|_| Rejection::ClientGone)
+                .and_then(|address| {
+                    needs_header = context.needs_header(service, address.ip());
+                    if needs_header {
+                        Ok(None)
+                    } else {
+                        context.take_permit(service, address.ip())
+                    }
+                });
             match permit {
                 Ok(None) => {}
-                Ok(permit) => origin = Some(Box::new(Origin { permit, announced: None })),
+                Ok(permit) => {
+                    origin = Some(Box::new(Origin {
+                        permit,
+                        announced: None,
+                    }))
+                }
                 Err(rejection) => {
                     context.counters(service).count_rejection(rejection);
                     context.remove_connection(service);
@@ -156,7 +172,9 @@ impl Connection {
         let Ok(client) = Side::connected(client, &context.registry, token, tag) else {
             // Out of memory, or above epoll's limit of watched files.
             context.out_of_resources = true;
-            context.counters(service).count_rejection(Rejection::Resources);
+            context
+                .counters(service)
+                .count_rejection(Rejection::Resources);
             context.remove_connection(service);
             return None;
         };
@@ -205,11 +223,18 @@ impl Connection {
             Header::Incomplete if !self.client.has_ended() => return Outcome::Wait,
             Header::Incomplete | Header::Malformed => return NO_HEADER,
         };
-        if self.client.socket().read_exact(&mut bytes[..length]).is_err() {
+        if self
+            .client
+            .socket()
+            .read_exact(&mut bytes[..length])
+            .is_err()
+        {
             return CLIENT_GONE;
         }
         self.origin.get_or_insert_default().announced = announced;
-        let Some(client) = self.client_address() else { return CLIENT_GONE };
+        let Some(client) = self.client_address() else {
+            return CLIENT_GONE;
+        };
         match context.take_permit(self.service, client.ip()) {
             Ok(permit) => self.origin.get_or_insert_default().permit = permit,
             Err(rejection) => return Outcome::Close(End::Rejected(rejection)),
@@ -224,7 +249,11 @@ impl Connection {
     }
 
     fn check_header_timeout(&self, context: &WorkerContext) -> Outcome {
-        if context.now >= self.header_deadline(context) { NO_HEADER } else { Outcome::Wait }
+        if context.now >= self.header_deadline(context) {
+            NO_HEADER
+        } else {
+            Outcome::Wait
+        }
     }
 
     fn announced(&self) -> Option<(SocketAddr, SocketAddr)> {
@@ -234,7 +263,8 @@ impl Connection {
     /// The addresses of client and target. `None` if the client has reset the connection.
     fn addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
         let socket = self.client.socket();
-        self.announced().or_else(|| socket.peer_addr().ok().zip(socket.local_addr().ok()))
+        self.announced()
+            .or_else(|| socket.peer_addr().ok().zip(socket.local_addr().ok()))
     }
 
     /// `None` if the client has reset the connection.
@@ -253,21 +283,36 @@ impl Connection {
 
     /// Counts the connection for the limits per source if a reload has added one.
     pub(super) fn take_missing_permit(&mut self, context: &WorkerContext) {
-        let has_permit = self.origin.as_ref().is_some_and(|origin| origin.permit.is_some());
-        if !has_permit && !matches!(self.stage, Stage::Accepted) && context.limits_sources(self.service) {
-            let permit = self.source().and_then(|source| context.add_permit(self.service, source));
+        let has_permit = self
+            .origin
+            .as_ref()
+            .is_some_and(|origin| origin.permit.is_some());
+        if !has_permit
+            && !matches!(self.stage, Stage::Accepted)
+            && context.limits_sources(self.service)
+        {
+            let permit = self
+                .source()
+                .and_then(|source| context.add_permit(self.service, source));
             self.origin.get_or_insert_default().permit = permit;
         }
     }
 
-    /// Updates the readiness of the socket with `tag`. Returns false if the connection has no such socket any more.
+    /// Updates the readiness of the socket with `tag`. Returns false if the connection has no such
+    /// socket any more.
     pub(super) fn record_event(&mut self, tag: u32, event: &Event) -> bool {
         let backend = match &mut self.stage {
-            Stage::Connecting(connecting) => connecting.attempt.as_mut().map(|attempt| &mut attempt.side),
+            Stage::Connecting(connecting) => {
+                connecting.attempt.as_mut().map(|attempt| &mut attempt.side)
+            }
             Stage::Accepted | Stage::Waiting { .. } => None,
             Stage::Relaying(relay) => Some(&mut relay.backend),
         };
-        let side = if self.client.tag == tag { Some(&mut self.client) } else { backend };
+        let side = if self.client.tag == tag {
+            Some(&mut self.client)
+        } else {
+            backend
+        };
         match side.filter(|side| side.tag == tag) {
             Some(side) => {
                 side.record_event(event);
@@ -324,15 +369,19 @@ impl Connection {
                 Some(_) | None => Outcome::Wait,
             },
             Stage::Accepted => self.check_header_timeout(context),
-            Stage::Waiting { until, awaited: Awaited::Retry }
-                if now >= *until && *until < self.accepted_at + context.timeouts(self.service).connect =>
+            Stage::Waiting {
+                until,
+                awaited: Awaited::Retry,
+            } if now >= *until
+                && *until < self.accepted_at + context.timeouts(self.service).connect =>
             {
                 self.connect_again(slot, context)
             }
             // A slow check must not keep the client from the other backends.
-            Stage::Waiting { until, awaited: Awaited::Permit }
-                if now >= *until && context.pools.has_unchecked(self.service) =>
-            {
+            Stage::Waiting {
+                until,
+                awaited: Awaited::Permit,
+            } if now >= *until && context.pools.has_unchecked(self.service) => {
                 self.connect_again(slot, context)
             }
             Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
@@ -347,8 +396,10 @@ impl Connection {
                 }
                 let outcome = relay.check_timeouts(context.timeouts(self.service), now);
                 if outcome == Outcome::Continue {
-                    self.exchange =
-                        Exchange::Ends(self.exchange.ending(End::ClientTimeout, now.since(self.accepted_at)));
+                    self.exchange = Exchange::Ends(
+                        self.exchange
+                            .ending(End::ClientTimeout, now.since(self.accepted_at)),
+                    );
                     if let Some(record) = &mut self.record {
                         record.end = End::ClientTimeout;
                     }
@@ -363,43 +414,68 @@ impl Connection {
         match &self.stage {
             Stage::Connecting(connecting) => {
                 let attempt = connecting.attempt.as_ref()?;
-                Some(attempt.overdue_at.map_or(attempt.times_out_at, |at| at.min(attempt.times_out_at)))
+                Some(
+                    attempt
+                        .overdue_at
+                        .map_or(attempt.times_out_at, |at| at.min(attempt.times_out_at)),
+                )
             }
             Stage::Accepted => Some(self.header_deadline(context)),
             Stage::Waiting { until, .. } => Some(*until),
             Stage::Relaying(relay) => {
                 let timeout = relay.deadline(context.timeouts(self.service));
-                let needs_keepalive = !self.has_keepalive && context.keepalive(self.service).is_some();
-                Some(if needs_keepalive { timeout.min(self.accepted_at + KEEPALIVE_AGE) } else { timeout })
+                let needs_keepalive =
+                    !self.has_keepalive && context.keepalive(self.service).is_some();
+                Some(if needs_keepalive {
+                    timeout.min(self.accepted_at + KEEPALIVE_AGE)
+                } else {
+                    timeout
+                })
             }
         }
     }
 
     /// Whether the client connected to one of `addresses`.
     pub(super) fn is_to(&self, addresses: &[IpAddr]) -> bool {
-        self.client.socket().local_addr().is_ok_and(|address| addresses.contains(&address.ip()))
+        self.client
+            .socket()
+            .local_addr()
+            .is_ok_and(|address| addresses.contains(&address.ip()))
     }
 
     /// Whether the connection's backend has one of these addresses.
-    pub(super) fn is_at(&self, addresses: &[(ServiceIndex, SocketAddr)], context: &WorkerContext) -> bool {
+    pub(super) fn is_at(
+        &self,
+        addresses: &[(ServiceIndex, SocketAddr)],
+        context: &WorkerContext,
+    ) -> bool {
         let address = match &self.stage {
-            Stage::Connecting(connecting) => {
-                connecting.attempt.as_ref().map(|attempt| attempt.target.address)
-            }
+            Stage::Connecting(connecting) => connecting
+                .attempt
+                .as_ref()
+                .map(|attempt| attempt.target.address),
             Stage::Accepted | Stage::Waiting { .. } => None,
             Stage::Relaying(relay) => relay.backend_address(),
         };
         let Some(own) = address else { return false };
-        let is_own =
-            |other: SocketAddr| other == own || context.keeps_port(self.service) && other.ip() == own.ip();
-        addresses.iter().any(|(service, address)| *service == self.service && is_own(*address))
+        let is_own = |other: SocketAddr| {
+            other == own || context.keeps_port(self.service) && other.ip() == own.ip()
+        };
+        addresses
+            .iter()
+            .any(|(service, address)| *service == self.service && is_own(*address))
     }
 
-    /// Ends the connection to a backend that the pools close. A client that is not connected to it yet gets another one.
+    /// Ends the connection to a backend that the pools close. A client that is not connected to it
+    /// yet gets another one.
     pub(super) fn leave_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let Stage::Connecting(connecting) = &mut self.stage else {
-            let Stage::Relaying(relay) = &self.stage else { return Outcome::Wait };
-            let end = relay.backend_address().and_then(|at| context.pools.reason_to_leave(self.service, at));
+            let Stage::Relaying(relay) = &self.stage else {
+                return Outcome::Wait;
+            };
+            let end = relay
+                .backend_address()
+                .and_then(|at| context.pools.reason_to_leave(self.service, at));
             return Outcome::Close(end.unwrap_or(End::BackendDown));
         };
         if let Some(attempt) = connecting.attempt.take() {
@@ -449,7 +525,8 @@ impl Connection {
             record.end = end;
         }
         record.duration = context.now.since(self.accepted_at);
-        (record.service_connections, record.node_connections) = context.open_connections(self.service);
+        (record.service_connections, record.node_connections) =
+            context.open_connections(self.service);
         record.backend_connections = backend_connections;
         (context.config.log)(record);
     }
@@ -457,7 +534,9 @@ impl Connection {
     /// The entry in the list of open connections. `None` if the client has reset the connection.
     pub(super) fn describe(&self, context: &WorkerContext) -> Option<OpenConnection> {
         let backend = match &self.stage {
-            Stage::Relaying(relay) => relay.backend_address().map(|address| (relay.backend_id(), address)),
+            Stage::Relaying(relay) => relay
+                .backend_address()
+                .map(|address| (relay.backend_id(), address)),
             Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => None,
         };
         Some(OpenConnection {
@@ -474,9 +553,16 @@ impl Connection {
         matches!(self.stage, Stage::Waiting { .. })
     }
 
-    /// Whether the client waits because a backend has reached its limit of connections. The other backends have refused this client.
+    /// Whether the client waits because a backend has reached its limit of connections. The other
+    /// backends have refused this client.
     pub(super) fn is_waiting_for_permit(&self) -> bool {
-        matches!(self.stage, Stage::Waiting { awaited: Awaited::Permit, .. })
+        matches!(
+            self.stage,
+            Stage::Waiting {
+                awaited: Awaited::Permit,
+                ..
+            }
+        )
     }
 
     pub(super) fn accepted_at(&self) -> Time {
@@ -486,7 +572,13 @@ impl Connection {
     /// Ends the wait for a usable backend and tries all backends again.
     pub(super) fn connect_again(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         context.counters(self.service).waiting.subtract_one();
-        if matches!(self.stage, Stage::Waiting { awaited: Awaited::Retry, .. }) {
+        if matches!(
+            self.stage,
+            Stage::Waiting {
+                awaited: Awaited::Retry,
+                ..
+            }
+        ) {
             context.count_retry(self.service, self.record.as_deref_mut());
         }
         self.begin_selection(context);
@@ -494,21 +586,32 @@ impl Connection {
     }
 
     fn begin_selection(&mut self, context: &WorkerContext) {
-        let selection = context.select_backend(self.service, self.accepted_at, || self.client_address());
+        let selection =
+            context.select_backend(self.service, self.accepted_at, || self.client_address());
         let pools_version = context.pools_version;
-        self.stage = Stage::Connecting(Box::new(Connecting { selection, attempt: None, pools_version }));
+        self.stage = Stage::Connecting(Box::new(Connecting {
+            selection,
+            attempt: None,
+            pools_version,
+        }));
     }
 
-    /// Waits for a usable backend, unless the client or its service has been without one for too long.
+    /// Waits for a usable backend, unless the client or its service has been without one for too
+    /// long.
     fn wait_for_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let Stage::Connecting(connecting) = &self.stage else { return Outcome::Wait };
+        let Stage::Connecting(connecting) = &self.stage else {
+            return Outcome::Wait;
+        };
         let unserved_since = context.pools.unserved_since(self.service);
         let since = unserved_since.map_or(self.accepted_at, |at| at.min(self.accepted_at));
         let timeouts = context.timeouts(self.service);
         let (awaited, until) = if connecting.selection.awaits_permit(&context.pools) {
             (Awaited::Permit, since + timeouts.queue)
         } else if connecting.selection.is_retry() {
-            (Awaited::Retry, (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE))
+            (
+                Awaited::Retry,
+                (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE),
+            )
         } else {
             (Awaited::Backend, since + timeouts.queue)
         };
@@ -523,18 +626,26 @@ impl Connection {
         context.counters(self.service).waiting.add(1);
         self.stage = Stage::Waiting { until, awaited };
         // A backend that has failed for this client may have returned since.
-        if has_new_pools { self.connect_again(slot, context) } else { Outcome::Wait }
+        if has_new_pools {
+            self.connect_again(slot, context)
+        } else {
+            Outcome::Wait
+        }
     }
 
     fn reject_without_backend(&self, context: &WorkerContext) -> Outcome {
-        context.report(ProxyReport::NoBackend { service: context.service_id(self.service) });
+        context.report(ProxyReport::NoBackend {
+            service: context.service_id(self.service),
+        });
         Outcome::Close(End::Rejected(Rejection::NoBackend))
     }
 
     /// Starts an attempt to connect to the next backend.
     fn connect(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let service = self.service;
-        let Stage::Connecting(connecting) = &mut self.stage else { return Outcome::Wait };
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
         let selection = &mut connecting.selection;
         loop {
             let Some((target, permit)) = selection.next(&context.pools) else {
@@ -543,9 +654,11 @@ impl Connection {
             let tag = context.next_tag();
             let token = EventSource::Connection { slot, tag }.token();
             let congestion_control = context.config.settings.congestion_control.as_deref();
-            let address = context.destination(service, &target, || self.client.socket().local_addr().ok());
+            let address =
+                context.destination(service, &target, || self.client.socket().local_addr().ok());
             let side = connect_attempt::start(address, congestion_control).and_then(|socket| {
-                Side::connecting(socket, &context.registry, token, tag).map_err(|_| StartError::Resources)
+                Side::connecting(socket, &context.registry, token, tag)
+                    .map_err(|_| StartError::Resources)
             });
             match side {
                 Ok(side) => {
@@ -556,8 +669,14 @@ impl Connection {
                     let times_out_at = started + context.timeouts(service).connect;
                     let limit = context.connect_time(target.backend).limit();
                     let overdue_at = (!selection.is_second_chance()).then(|| started + limit);
-                    connecting.attempt =
-                        Some(ConnectAttempt { target, permit, side, started, overdue_at, times_out_at });
+                    connecting.attempt = Some(ConnectAttempt {
+                        target,
+                        permit,
+                        side,
+                        started,
+                        overdue_at,
+                        times_out_at,
+                    });
                     return Outcome::Wait;
                 }
                 Err(StartError::Resources) => {
@@ -573,8 +692,17 @@ impl Connection {
     }
 
     fn start_relaying(&mut self, context: &mut WorkerContext) {
-        let Stage::Connecting(connecting) = &mut self.stage else { return };
-        let Some(ConnectAttempt { target, permit, mut side, started, .. }) = connecting.attempt.take() else {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return;
+        };
+        let Some(ConnectAttempt {
+            target,
+            permit,
+            mut side,
+            started,
+            ..
+        }) = connecting.attempt.take()
+        else {
             return;
         };
         if let Some(header) = target.proxy_header {
@@ -583,10 +711,16 @@ impl Connection {
         let duration = context.now.since(started);
         if let Some(record) = &mut self.record {
             let backend = target.backend;
-            let address =
-                context.destination(self.service, &target, || self.client.socket().local_addr().ok());
+            let address = context.destination(self.service, &target, || {
+                self.client.socket().local_addr().ok()
+            });
             let waited = started.since(self.accepted_at);
-            record.served = Some(Served { backend, address, waited, connected_after: duration });
+            record.served = Some(Served {
+                backend,
+                address,
+                waited,
+                connected_after: duration,
+            });
         }
         context.connect_time(target.backend).record(duration);
         let counters = context.counters(self.service);
@@ -602,8 +736,12 @@ impl Connection {
         slot: usize,
         context: &mut WorkerContext,
     ) -> Outcome {
-        let Stage::Connecting(connecting) = &mut self.stage else { return Outcome::Wait };
-        let Some(attempt) = connecting.attempt.take() else { return Outcome::Wait };
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let Some(attempt) = connecting.attempt.take() else {
+            return Outcome::Wait;
+        };
         connecting.selection.exclude(attempt.target);
         context.report_connect_failure(self.service, attempt.target, reason);
         attempt.abandon();
@@ -612,10 +750,16 @@ impl Connection {
 
     /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.
     fn retry_after_delay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let Stage::Connecting(connecting) = &mut self.stage else { return Outcome::Wait };
-        let Some(attempt) = &connecting.attempt else { return Outcome::Wait };
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let Some(attempt) = &connecting.attempt else {
+            return Outcome::Wait;
+        };
         let (target, started) = (attempt.target, attempt.started);
-        let Target { backend, address, .. } = target;
+        let Target {
+            backend, address, ..
+        } = target;
         if !context.keeps_port(self.service) {
             context.report(ProxyReport::ConnectOverdue { backend, address });
         }
@@ -635,14 +779,21 @@ impl Connection {
 
     /// Relays data in both directions, and counts it.
     fn relay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let Stage::Relaying(relay) = &mut self.stage else { return Outcome::Wait };
+        let Stage::Relaying(relay) = &mut self.stage else {
+            return Outcome::Wait;
+        };
         let idle_since = relay.last_activity();
         let (bytes, outcome) = relay.advance(&mut self.client, context);
         let counters = context.counters(self.service);
         if self.exchange.awaits_reply() {
             if bytes.sent > 0 {
-                // From the client's last byte, or else from the connect: a slow client is not the backend's fault.
-                let waited = if bytes.received > 0 { Duration::ZERO } else { context.now.since(idle_since) };
+                // From the client's last byte, or else from the connect: a slow client is not the
+                // backend's fault.
+                let waited = if bytes.received > 0 {
+                    Duration::ZERO
+                } else {
+                    context.now.since(idle_since)
+                };
                 counters.count_first_byte(waited);
                 relay.count_first_byte(waited);
                 self.exchange = Exchange::Replied;
@@ -658,8 +809,16 @@ impl Connection {
             record.bytes.received += bytes.received;
             record.bytes.sent += bytes.sent;
         }
-        let token = EventSource::Connection { slot, tag: self.client.tag }.token();
-        if self.client.watch_writable(&context.registry, token).is_err() {
+        let token = EventSource::Connection {
+            slot,
+            tag: self.client.tag,
+        }
+        .token();
+        if self
+            .client
+            .watch_writable(&context.registry, token)
+            .is_err()
+        {
             // Out of memory. Without the event the connection would hang.
             return Outcome::Close(End::Cut);
         }
@@ -673,6 +832,10 @@ mod tests {
 
     #[test]
     fn an_idle_connection_takes_at_most_112_bytes() {
-        assert!(size_of::<Option<Connection>>() <= 112, "{} bytes", size_of::<Option<Connection>>());
+        assert!(
+            size_of::<Option<Connection>>() <= 112,
+            "{} bytes",
+            size_of::<Option<Connection>>()
+        );
     }
 }

@@ -78,9 +78,11 @@ pub enum End {
     ServerTimeout,
     /// The backend went down, and the service closes connections then.
     BackendDown,
-    /// The backend is a backup that another one has replaced, and the service closes connections then.
+    /// The backend is a backup that another one has replaced, and the service closes connections
+    /// then.
     BackendReturned,
-    /// A limit was reached, and a new UDP client has replaced this session, which had been idle longest.
+    /// A limit was reached, and a new UDP client has replaced this session, which had been idle
+    /// longest.
     Evicted,
     /// This node has cut it: the proxy stops, the VIP has moved away, or no memory was left.
     Cut,

@@ -4,7 +4,8 @@ use mio::Token;
 
 use super::connection::Connection;
 
-/// The connections of one worker. A connection keeps its slot until it is closed; then the slot is reused.
+/// The connections of one worker. A connection keeps its slot until it is closed; then the slot is
+/// reused.
 #[derive(Debug)]
 pub(super) struct ConnectionTable {
     slots: Vec<Option<Connection>>,
@@ -14,7 +15,10 @@ pub(super) struct ConnectionTable {
 impl ConnectionTable {
     pub(super) fn new(max_connections: usize) -> Self {
         // Reserved memory costs nothing: the kernel provides pages when they are written.
-        Self { slots: Vec::with_capacity(max_connections.min(RESERVED)), free: Vec::new() }
+        Self {
+            slots: Vec::with_capacity(max_connections.min(RESERVED)),
+            free: Vec::new(),
+        }
     }
 
     /// Reserves a slot. [`fill`](Self::fill) must follow.
@@ -74,7 +78,8 @@ pub(super) enum EventSource {
     Listener(usize),
     /// The socket to the backend of the UDP session in this slot.
     Session(usize),
-    /// A socket of the connection in `slot`. The event is stale if no socket there has this `tag` any more.
+    /// A socket of the connection in `slot`. The event is stale if no socket there has this `tag`
+    /// any more.
     Connection { slot: usize, tag: u32 },
 }
 
@@ -82,7 +87,8 @@ pub(super) enum EventSource {
 const FIRST_SESSION: usize = 1 << 31;
 
 impl EventSource {
-    /// The upper half is the tag, which is never 0 for a connection. The lower half is the slot or number.
+    /// The upper half is the tag, which is never 0 for a connection. The lower half is the slot or
+    /// number.
     pub(super) fn token(self) -> Token {
         match self {
             Self::Inbox => Token(u32::MAX as usize),
@@ -118,7 +124,10 @@ mod tests {
             EventSource::Listener(7),
             EventSource::Session(0),
             EventSource::Connection { slot: 0, tag: 1 },
-            EventSource::Connection { slot: 99_999, tag: u32::MAX },
+            EventSource::Connection {
+                slot: 99_999,
+                tag: u32::MAX,
+            },
         ] {
             assert_eq!(EventSource::of(source.token()), source);
         }

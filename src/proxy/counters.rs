@@ -25,12 +25,13 @@ pub struct Counters {
     pub connections_limit: u64,
     /// How many of them are open. Those that the kernel forwards don't count.
     pub proxied: u64,
-    /// How often a worker stopped accepting clients because a connection limit was reached or file descriptors ran
-    /// out. Clients then wait in the kernel's queue.
+    /// How often a worker stopped accepting clients because a connection limit was reached or file
+    /// descriptors ran out. Clients then wait in the kernel's queue.
     pub accept_pauses: u64,
     /// How often a worker stopped accepting clients because file descriptors or memory ran out.
     pub shortages: u64,
-    /// Connections that the proxy closed because it stopped or because their VIP moved to another node.
+    /// Connections that the proxy closed because it stopped or because their VIP moved to another
+    /// node.
     pub cut: u64,
 }
 
@@ -45,7 +46,8 @@ pub struct ServiceCounters {
     pub waiting: u64,
     /// Workers at which clients wait because a limit of connections is reached.
     pub full_workers: u64,
-    /// Connections closed before a backend was connected, by [`Rejection`] in the order of [`Rejection::VARIANTS`].
+    /// Connections closed before a backend was connected, by [`Rejection`] in the order of
+    /// [`Rejection::VARIANTS`].
     pub rejected: [u64; Rejection::VARIANTS.len()],
     /// Bytes relayed.
     pub bytes: Bytes,
@@ -53,9 +55,11 @@ pub struct ServiceCounters {
     pub retries: u64,
     /// Durations of successful connects, with [`CONNECT_DURATION_BOUNDS`].
     pub connect_duration: Histogram,
-    /// Time from accept to close of connections that had a backend, with [`CONNECTION_DURATION_BOUNDS`].
+    /// Time from accept to close of connections that had a backend, with
+    /// [`CONNECTION_DURATION_BOUNDS`].
     pub connection_duration: Histogram,
-    /// Time from the client's last byte, or else the connect, to the backend's first byte, with [`FIRST_BYTE_BOUNDS`].
+    /// Time from the client's last byte, or else the connect, to the backend's first byte, with
+    /// [`FIRST_BYTE_BOUNDS`].
     pub first_byte: Histogram,
 }
 
@@ -78,7 +82,8 @@ pub struct BackendCounters {
     pub reply_time: Duration,
 }
 
-/// Connections that the kernel forwards: for each service and backend, how many began on this node, and how many are open.
+/// Connections that the kernel forwards: for each service and backend, how many began on this node,
+/// and how many are open.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Forwarded(pub BTreeMap<(ServiceId, BackendId), (u64, u64)>);
 
@@ -110,7 +115,8 @@ pub struct Bytes {
 /// Durations, counted in buckets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Histogram {
-    /// Each bucket counts the durations up to its bound that exceed the previous bound. The last bucket has no bound.
+    /// Each bucket counts the durations up to its bound that exceed the previous bound. The last
+    /// bucket has no bound.
     pub buckets: Vec<u64>,
     /// Sum of all durations.
     pub sum: Duration,
@@ -178,13 +184,18 @@ impl ConnectWatch {
         watch
     }
 
-    /// Durations of new connects to backends: the latest one of each bucket. `proxy` is always the same one.
+    /// Durations of new connects to backends: the latest one of each bucket. `proxy` is always the
+    /// same one.
     pub fn new_connects(&mut self, proxy: &Proxy) -> Vec<(ServiceId, Duration)> {
         let mut connects = Vec::new();
         let table = proxy.service_table();
         for (index, id) in table.ids().enumerate() {
             for worker in &table.counters {
-                connects.extend(worker.services[index].connects().map(|(count, latest)| (id, count, latest)));
+                connects.extend(
+                    worker.services[index]
+                        .connects()
+                        .map(|(count, latest)| (id, count, latest)),
+                );
             }
         }
         self.seen.resize(connects.len(), 0);
@@ -199,7 +210,8 @@ impl ConnectWatch {
     }
 }
 
-/// One worker's counters. A new plan gets a new set that shares the counters of all services and backends that stay.
+/// One worker's counters. A new plan gets a new set that shares the counters of all services and
+/// backends that stay.
 #[derive(Debug, Default)]
 pub(super) struct WorkerCounters {
     /// Ordered by [`ServiceIndex`].
@@ -237,7 +249,8 @@ pub(super) struct WorkerBackendCounters {
     reply_nanoseconds: Count,
 }
 
-/// Where one worker counts its connections to one address of a backend. They share this, which keeps each of them small.
+/// Where one worker counts its connections to one address of a backend. They share this, which
+/// keeps each of them small.
 #[derive(Debug)]
 pub(super) struct TargetCounters {
     pub(super) id: BackendId,
@@ -249,10 +262,14 @@ pub(super) struct TargetCounters {
 impl WorkerCounters {
     /// The counters for the next plan. `services` are ordered by [`ServiceIndex`].
     pub(super) fn for_services(&self, services: &[ServicePlan]) -> Self {
-        let mut next = Self { services: self.services.clone(), backends: BTreeMap::new() };
+        let mut next = Self {
+            services: self.services.clone(),
+            backends: BTreeMap::new(),
+        };
         next.services.resize_with(services.len(), Arc::default);
         for id in services.iter().flat_map(|service| &service.backends) {
-            next.backends.insert(*id, self.backends.get(id).cloned().unwrap_or_default());
+            next.backends
+                .insert(*id, self.backends.get(id).cloned().unwrap_or_default());
         }
         next
     }
@@ -262,7 +279,9 @@ impl WorkerCounters {
     }
 
     pub(super) fn has_waiting_clients(&self) -> bool {
-        self.services.iter().any(|service| service.waiting.get() > 0)
+        self.services
+            .iter()
+            .any(|service| service.waiting.get() > 0)
     }
 
     /// `None` if the plan does not have this backend any more.
@@ -272,7 +291,9 @@ impl WorkerCounters {
 
     /// For each service its connections since the start, and whether clients wait at a limit.
     pub(super) fn loads(&self) -> impl Iterator<Item = (u64, bool)> {
-        self.services.iter().map(|service| (service.connections.get(), service.is_full.get() > 0))
+        self.services
+            .iter()
+            .map(|service| (service.connections.get(), service.is_full.get() > 0))
     }
 
     /// Adds these counters to `sum`. `ids` are the services' ids, ordered by [`ServiceIndex`].
@@ -310,20 +331,26 @@ impl WorkerServiceCounters {
 
     /// Counts a closed connection that had a backend.
     pub(super) fn count_closed(&self, duration: Duration) {
-        self.connection_duration.count(bucket(&CONNECTION_DURATION_BOUNDS, duration), duration);
+        self.connection_duration
+            .count(bucket(&CONNECTION_DURATION_BOUNDS, duration), duration);
     }
 
     pub(super) fn count_first_byte(&self, waited: Duration) {
-        self.first_byte.count(bucket(&FIRST_BYTE_BOUNDS, waited), waited);
+        self.first_byte
+            .count(bucket(&FIRST_BYTE_BOUNDS, waited), waited);
     }
 
     /// For each bucket the number of connects and the duration of the latest one.
     fn connects(&self) -> impl Iterator<Item = (u64, Duration)> {
-        self.connect_duration.buckets.iter().zip(&self.latest_connects).map(|(count, latest)| {
-            let count = count.get();
-            fence(Ordering::Acquire);
-            (count, Duration::from_nanos(latest.get()))
-        })
+        self.connect_duration
+            .buckets
+            .iter()
+            .zip(&self.latest_connects)
+            .map(|(count, latest)| {
+                let count = count.get();
+                fence(Ordering::Acquire);
+                (count, Duration::from_nanos(latest.get()))
+            })
     }
 
     fn add_to(&self, sum: &mut ServiceCounters) {
@@ -336,7 +363,8 @@ impl WorkerServiceCounters {
         sum.bytes.sent += self.sent.get();
         sum.retries += self.retries.get();
         self.connect_duration.add_to(&mut sum.connect_duration);
-        self.connection_duration.add_to(&mut sum.connection_duration);
+        self.connection_duration
+            .add_to(&mut sum.connection_duration);
         self.first_byte.add_to(&mut sum.first_byte);
     }
 }
@@ -375,7 +403,10 @@ struct WorkerHistogram<const BUCKETS: usize> {
 
 impl<const BUCKETS: usize> Default for WorkerHistogram<BUCKETS> {
     fn default() -> Self {
-        Self { buckets: std::array::from_fn(|_| Count::default()), nanoseconds: Count::default() }
+        Self {
+            buckets: std::array::from_fn(|_| Count::default()),
+            nanoseconds: Count::default(),
+        }
     }
 }
 
@@ -408,8 +439,8 @@ fn add_all(sums: &mut [u64], counts: &[Count]) {
     }
 }
 
-/// A number that one thread writes and others read. With a single writer, a load and a store replace the atomic
-/// addition, which is several times slower.
+/// A number that one thread writes and others read. With a single writer, a load and a store
+/// replace the atomic addition, which is several times slower.
 #[derive(Debug, Default)]
 pub(super) struct Count(AtomicU64);
 
@@ -444,7 +475,14 @@ mod tests {
         let mut sum = ServiceCounters::default();
         counters.add_to(&mut sum);
         let histogram = sum.connect_duration;
-        assert_eq!((histogram.buckets[0], histogram.buckets[1], histogram.buckets[12]), (1, 1, 1));
+        assert_eq!(
+            (
+                histogram.buckets[0],
+                histogram.buckets[1],
+                histogram.buckets[12]
+            ),
+            (1, 1, 1)
+        );
         assert_eq!(histogram.count(), 3);
         assert_eq!(histogram.sum, Duration::from_micros(60_000_501));
         let latest: Vec<_> = counters.connects().collect();
@@ -454,13 +492,22 @@ mod tests {
 
     #[test]
     fn the_counters_of_all_workers_are_added_up() {
-        let workers = [WorkerServiceCounters::default(), WorkerServiceCounters::default()];
+        let workers = [
+            WorkerServiceCounters::default(),
+            WorkerServiceCounters::default(),
+        ];
         let mut sum = ServiceCounters::default();
         for counters in &workers {
             counters.count_closed(Duration::from_secs(60));
             counters.add_to(&mut sum);
         }
-        assert_eq!((sum.connection_duration.buckets[4], sum.connection_duration.count()), (2, 2));
+        assert_eq!(
+            (
+                sum.connection_duration.buckets[4],
+                sum.connection_duration.count()
+            ),
+            (2, 2)
+        );
         assert_eq!(sum.connection_duration.sum, Duration::from_secs(120));
     }
 }

@@ -1,4 +1,5 @@
-//! Datagrams with their local address. A socket that listens on all addresses must answer from the one that the client has used.
+//! Datagrams with their local address. A socket that listens on all addresses must answer from the
+//! one that the client has used.
 
 use std::io::{self, IoSlice};
 use std::mem::offset_of;
@@ -19,7 +20,8 @@ const IPV6_AT: usize = size_of::<cmsghdr>() + offset_of!(in6_pktinfo, ipi6_addr)
 impl Control {
     fn with_source(source: IpAddr) -> Self {
         let mut control = Self([0; 40]);
-        let mut put = |at: usize, bytes: &[u8]| control.0[at..at + bytes.len()].copy_from_slice(bytes);
+        let mut put =
+            |at: usize, bytes: &[u8]| control.0[at..at + bytes.len()].copy_from_slice(bytes);
         let (level, kind, size) = match source {
             IpAddr::V4(ip) => {
                 put(IPV4_AT, &ip.octets());
@@ -27,7 +29,11 @@ impl Control {
             }
             IpAddr::V6(ip) => {
                 put(IPV6_AT, &ip.octets());
-                (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<in6_pktinfo>())
+                (
+                    libc::IPPROTO_IPV6,
+                    libc::IPV6_PKTINFO,
+                    size_of::<in6_pktinfo>(),
+                )
             }
         };
         put(0, &(size_of::<cmsghdr>() + size).to_ne_bytes());
@@ -51,17 +57,36 @@ pub(super) fn request_targets(socket: &Socket, address: SocketAddr) -> io::Resul
     let on: c_int = 1;
     let size = size_of_val(&on) as libc::socklen_t;
     // SAFETY: both options read one `int` through the pointer, which is valid for it.
-    let status = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const on).cast(), size) };
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let status = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            (&raw const on).cast(),
+            size,
+        )
+    };
+    if status == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Receives one datagram. Returns its length, its sender and its target.
 #[allow(unsafe_code)]
-pub(super) fn receive(socket: &Socket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr, IpAddr)> {
+pub(super) fn receive(
+    socket: &Socket,
+    buffer: &mut [u8],
+) -> io::Result<(usize, SocketAddr, IpAddr)> {
     let mut control = Control([0; 40]);
-    let mut data = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: zeros are a valid `msghdr`. Each pointer in it is valid for the length beside it until the call returns. The
-    // kernel writes the sender's address and its length, as `try_init` requires.
+    let mut data = libc::iovec {
+        iov_base: buffer.as_mut_ptr().cast(),
+        iov_len: buffer.len(),
+    };
+    // SAFETY: zeros are a valid `msghdr`. Each pointer in it is valid for the length beside it
+    // until the call returns. The kernel writes the sender's address and its length, as `try_init`
+    // requires.
     let (length, sender) = unsafe {
         SockAddr::try_init(|sender, sender_length| {
             let mut message: libc::msghdr = std::mem::zeroed();
@@ -83,7 +108,22 @@ pub(super) fn receive(socket: &Socket, buffer: &mut [u8]) -> io::Result<(usize, 
 }
 
 /// Sends one datagram from the local address `source`.
-pub(super) fn send(socket: &Socket, bytes: &[u8], source: IpAddr, to: SocketAddr) -> io::Result<usize> {
-    let (to, data, control) = (SockAddr::from(to), [IoSlice::new(bytes)], Control::with_source(source));
-    socket.sendmsg(&MsgHdr::new().with_addr(&to).with_buffers(&data).with_control(&control.0), 0)
+pub(super) fn send(
+    socket: &Socket,
+    bytes: &[u8],
+    source: IpAddr,
+    to: SocketAddr,
+) -> io::Result<usize> {
+    let (to, data, control) = (
+        SockAddr::from(to),
+        [IoSlice::new(bytes)],
+        Control::with_source(source),
+    );
+    socket.sendmsg(
+        &MsgHdr::new()
+            .with_addr(&to)
+            .with_buffers(&data)
+            .with_control(&control.0),
+        0,
+    )
 }

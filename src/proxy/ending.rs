@@ -6,7 +6,8 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::connection_record::End;
 
-/// A client that closes after this time without a reply has given up. One that expects no reply closes at once.
+/// A client that closes after this time without a reply has given up. One that expects no reply
+/// closes at once.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// How a connection that had a backend has ended.
@@ -19,11 +20,13 @@ pub enum Ending {
     ClientReset,
     /// The backend has reset it.
     BackendReset,
-    /// A timeout has ended it after the backend had replied, or before the client had sent anything.
+    /// A timeout has ended it after the backend had replied, or before the client had sent
+    /// anything.
     IdleTimeout,
     /// A timeout has ended it while the client waited for the backend's first byte.
     ReplyTimeout,
-    /// The backend has closed it without a single byte: before the client did, or after the client had waited in vain.
+    /// The backend has closed it without a single byte: before the client did, or after the client
+    /// had waited in vain.
     NoReply,
     /// This node has closed it, for example because the backend went down or the VIP has moved.
     Cut,
@@ -61,13 +64,17 @@ impl Exchange {
             (_, End::ClientReset) => Ending::ClientReset,
             (_, End::BackendReset) => Ending::BackendReset,
             // With protocols such as SMTP the backend begins, so a silent client waits, too.
-            (Self::Requested, End::ClientTimeout) | (Self::Silent | Self::Requested, End::ServerTimeout) => {
-                Ending::ReplyTimeout
-            }
+            (Self::Requested, End::ClientTimeout)
+            | (Self::Silent | Self::Requested, End::ServerTimeout) => Ending::ReplyTimeout,
             (_, End::ClientTimeout | End::ServerTimeout) => Ending::IdleTimeout,
-            (_, End::BackendDown | End::BackendReturned | End::Evicted | End::Cut | End::Rejected(_)) => {
-                Ending::Cut
-            }
+            (
+                _,
+                End::BackendDown
+                | End::BackendReturned
+                | End::Evicted
+                | End::Cut
+                | End::Rejected(_),
+            ) => Ending::Cut,
         }
     }
 }
@@ -78,6 +85,9 @@ mod tests {
 
     #[test]
     fn a_client_that_sends_and_closes_at_once_expects_no_reply() {
-        assert_eq!(Exchange::Requested.ending(End::Closed, PATIENCE / 2), Ending::Normal);
+        assert_eq!(
+            Exchange::Requested.ending(End::Closed, PATIENCE / 2),
+            Ending::Normal
+        );
     }
 }

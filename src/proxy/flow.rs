@@ -31,8 +31,9 @@ impl TransferBuffers {
 ///     └───────────────────────────────┴─ the target is reset ─┘
 /// ```
 ///
-/// Data is copied through the worker's buffer. When several reads in a row fill the buffer, the flow switches to
-/// `splice(2)`, which moves data within the kernel. When little data arrives, it switches back.
+/// Data is copied through the worker's buffer. When several reads in a row fill the buffer, the
+/// flow switches to `splice(2)`, which moves data within the kernel. When little data arrives, it
+/// switches back.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
     state: FlowState,
@@ -94,7 +95,8 @@ impl Progress {
 impl Flow {
     /// Relays data until nothing more can be done now, with at most [`READS_PER_TURN`] reads.
     ///
-    /// `is_last` means that the other direction is done. The end of the stream is then sent by closing the socket.
+    /// `is_last` means that the other direction is done. The end of the stream is then sent by
+    /// closing the socket.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -109,7 +111,11 @@ impl Flow {
             FlowState::Ending => false,
             FlowState::Done => true,
         };
-        if is_idle { Progress::default() } else { self.relay(from, to, buffers, is_last) }
+        if is_idle {
+            Progress::default()
+        } else {
+            self.relay(from, to, buffers, is_last)
+        }
     }
 
     fn relay(
@@ -123,7 +129,10 @@ impl Flow {
         let mut reads = 0;
         loop {
             if to.is_reset {
-                *self = Self { state: FlowState::Done, ..Self::default() };
+                *self = Self {
+                    state: FlowState::Done,
+                    ..Self::default()
+                };
             }
             match self.state {
                 FlowState::Done => return progress,
@@ -143,7 +152,8 @@ impl Flow {
                     self.state = FlowState::Done;
                 }
                 FlowState::Open => {
-                    // While the target's send buffer is full, unread data fills the sender's window and slows it down.
+                    // While the target's send buffer is full, unread data fills the sender's window
+                    // and slows it down.
                     if !from.readable || !to.writable {
                         return progress;
                     }
@@ -195,7 +205,8 @@ impl Flow {
                 }
                 self.method = self.method.after_copy(count == buffer.len());
                 let bytes = &buffer[..count];
-                // With `last`, the kernel sends the end of the stream in the same segment as these bytes.
+                // With `last`, the kernel sends the end of the stream in the same segment as these
+                // bytes.
                 let written = to.write(bytes, last);
                 progress.add_written(written);
                 progress.is_active = true;
@@ -235,7 +246,10 @@ impl Flow {
                 if written == count {
                     pipes.give_back(pipe);
                 } else if !to.is_reset {
-                    self.unsent = Some(Box::new(Unsent::Piped { pipe, left: count - written }));
+                    self.unsent = Some(Box::new(Unsent::Piped {
+                        pipe,
+                        left: count - written,
+                    }));
                 }
             }
             Read::End | Read::Reset => {
@@ -248,7 +262,9 @@ impl Flow {
 
     /// Returns whether all unsent data has been written.
     fn write_unsent(&mut self, to: &mut Side, pipes: &mut Pipes, progress: &mut Progress) -> bool {
-        let Some(unsent) = &mut self.unsent else { return true };
+        let Some(unsent) = &mut self.unsent else {
+            return true;
+        };
         let is_complete = match &mut **unsent {
             Unsent::Bytes { bytes, written } => {
                 let rest = &bytes[*written..];
@@ -290,7 +306,9 @@ impl Method {
     fn after_splice(self, count: usize) -> Self {
         match self {
             Self::Splice { .. } if count >= SMALL_SPLICE => Self::Splice { small: 0 },
-            Self::Splice { small } if small + 1 < SMALL_SPLICES => Self::Splice { small: small + 1 },
+            Self::Splice { small } if small + 1 < SMALL_SPLICES => {
+                Self::Splice { small: small + 1 }
+            }
             Self::Splice { .. } | Self::Copy { .. } => Self::Copy { full: 0 },
         }
     }
@@ -343,7 +361,10 @@ mod tests {
 
     #[test]
     fn only_full_reads_in_a_row_switch_to_splicing() {
-        let method = Method::default().after_copy(true).after_copy(false).after_copy(true);
+        let method = Method::default()
+            .after_copy(true)
+            .after_copy(false)
+            .after_copy(true);
         assert!(matches!(method, Method::Copy { .. }));
     }
 }

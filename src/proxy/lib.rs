@@ -12,20 +12,22 @@
 //! The life of a connection, which stays on one worker:
 //!
 //! 1. The worker accepts the client and chooses a backend by weight (`backend_selection`).
-//! 2. It connects to the backend. If that fails or takes much longer than usual, it tries the next backend. If none is
-//!    left, it repeats the attempts up to the connect timeout. Without a usable backend the client waits, up to the queue
-//!    timeout (`connection`).
-//! 3. It relays each direction on its own, through a buffer or, for large transfers, within the kernel (`flow`). It
-//!    reads nothing more until the last piece is written, so a slow reader slows its sender down.
-//! 4. An end of stream ends one direction; the other one goes on. A reset ends both and is passed on as a reset, or as
-//!    an end of stream if the other side has not acknowledged all bytes yet.
-//! 5. Timeouts count the time without a byte in either direction, as in `HAProxy`'s TCP mode. After the client timeout
-//!    the backend receives an end of stream and may still answer. After the server timeout both sides are closed.
+//! 2. It connects to the backend. If that fails or takes much longer than usual, it tries the next
+//!    backend. If none is left, it repeats the attempts up to the connect timeout. Without a usable
+//!    backend the client waits, up to the queue timeout (`connection`).
+//! 3. It relays each direction on its own, through a buffer or, for large transfers, within the
+//!    kernel (`flow`). It reads nothing more until the last piece is written, so a slow reader
+//!    slows its sender down.
+//! 4. An end of stream ends one direction; the other one goes on. A reset ends both and is passed
+//!    on as a reset, or as an end of stream if the other side has not acknowledged all bytes yet.
+//! 5. Timeouts count the time without a byte in either direction, as in `HAProxy`'s TCP mode. After
+//!    the client timeout the backend receives an end of stream and may still answer. After the
+//!    server timeout both sides are closed.
 //!
 //! A UDP service has a `session` for each client instead of a connection.
 //!
-//! Workers never wait for other threads: they get immutable plans and pools, and write counters that others read. Only
-//! limits per source need numbers that all workers change (`sources`).
+//! Workers never wait for other threads: they get immutable plans and pools, and write counters
+//! that others read. Only limits per source need numbers that all workers change (`sources`).
 
 mod backend_selection;
 mod balance;
@@ -66,8 +68,8 @@ use socket2::Socket;
 pub use backend_selection::{Pool, Pools, Target};
 pub use connection_record::{ConnectionRecord, End, Served};
 pub use counters::{
-    BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch, Counters,
-    FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters,
+    BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch,
+    Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters,
 };
 pub use ending::Ending;
 pub use listener::{
@@ -98,7 +100,8 @@ pub struct Plan {
 pub struct ServicePlan {
     /// The service's id.
     pub id: ServiceId,
-    /// How many connections of the service may be open at once, over all workers. `None` means no limit.
+    /// How many connections of the service may be open at once, over all workers. `None` means no
+    /// limit.
     pub max_connections: Option<usize>,
     /// How many connections a client's address may have.
     pub source_limits: SourceLimits,
@@ -110,7 +113,8 @@ pub struct ServicePlan {
     pub accept_proxy: Arc<[IpNet]>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
-    /// Time without data until TCP looks for the other side. `None` if the timeouts end all connections before that.
+    /// Time without data until TCP looks for the other side. `None` if the timeouts end all
+    /// connections before that.
     pub keepalive: Option<Duration>,
     /// Set if its finished connections are logged, for the names in the log.
     pub logged: Option<Arc<Service>>,
@@ -140,7 +144,9 @@ impl Plan {
             timeouts: service.timeout,
             backends: service.backends.iter().map(|b| b.id).collect(),
         };
-        Self { services: services.iter().map(plan).collect() }
+        Self {
+            services: services.iter().map(plan).collect(),
+        }
     }
 }
 
@@ -153,7 +159,8 @@ pub struct Listeners {
     pub closed: Vec<(ServiceId, SocketAddr)>,
 }
 
-/// The running proxy. Dropping it cuts all connections; [`stop`](Self::stop) gives them time to end.
+/// The running proxy. Dropping it cuts all connections; [`stop`](Self::stop) gives them time to
+/// end.
 pub struct Proxy {
     workers: Vec<WorkerHandle>,
     /// Workers never lock it.
@@ -166,8 +173,9 @@ pub struct Proxy {
 impl Proxy {
     /// Starts one worker for each vector of `listeners`. Their sockets come from [`listen`].
     ///
-    /// Clients wait until the first [`set_pools`](Self::set_pools). Workers call `report` and `log`, which must not block.
-    /// Raises the process's soft limit of open files to the hard limit.
+    /// Clients wait until the first [`set_pools`](Self::set_pools). Workers call `report` and
+    /// `log`, which must not block. Raises the process's soft limit of open files to the hard
+    /// limit.
     pub fn start(
         plan: Plan,
         listeners: Vec<Vec<(ServiceId, Socket)>>,
@@ -197,18 +205,25 @@ impl Proxy {
         for (number, (listeners, plan)) in listeners.into_iter().zip(plans).enumerate() {
             let listeners = proxy.service_table().with_indexes(listeners);
             let shared = Arc::new(WorkerShared::default());
-            let (worker, waker) = Worker::new(Arc::clone(&config), Arc::clone(&shared), plan, listeners)?;
-            let thread =
-                std::thread::Builder::new().name(format!("worker {number}")).spawn(move || worker.run())?;
-            proxy.workers.push(WorkerHandle { shared, waker: Arc::new(waker), thread: Some(thread) });
+            let (worker, waker) =
+                Worker::new(Arc::clone(&config), Arc::clone(&shared), plan, listeners)?;
+            let thread = std::thread::Builder::new()
+                .name(format!("worker {number}"))
+                .spawn(move || worker.run())?;
+            proxy.workers.push(WorkerHandle {
+                shared,
+                waker: Arc::new(waker),
+                thread: Some(thread),
+            });
         }
         Ok(proxy)
     }
 
     /// Replaces plan, pools and listeners.
     ///
-    /// Open connections continue, also those of removed services and backends. New timeouts and limits apply to them.
-    /// Services and backends that stay keep their counters. A closed listener first accepts the clients in its queue.
+    /// Open connections continue, also those of removed services and backends. New timeouts and
+    /// limits apply to them. Services and backends that stay keep their counters. A closed listener
+    /// first accepts the clients in its queue.
     pub fn replan(&self, plan: Plan, pools: Pools, listeners: Listeners) {
         let mut table = self.service_table();
         let plans = table.replan(plan);
@@ -220,43 +235,50 @@ impl Proxy {
             worker.notify(|inbox| {
                 inbox.pools = Some(Arc::clone(&pools));
                 inbox.plan = Some(plan);
-                // The worker closes listeners before it opens new ones. Sockets of an earlier call that it has not
-                // opened yet are therefore closed here.
-                inbox.opened.retain(|(service, socket)| !is_closed(&closed, *service, socket));
+                // The worker closes listeners before it opens new ones. Sockets of an earlier call
+                // that it has not opened yet are therefore closed here.
+                inbox
+                    .opened
+                    .retain(|(service, socket)| !is_closed(&closed, *service, socket));
                 inbox.opened.extend(opened);
                 inbox.closed.extend_from_slice(&closed);
             });
         }
     }
 
-    /// Sets the backends for new connections and for retries. Open connections stay at their backend.
+    /// Sets the backends for new connections and for retries. Open connections stay at their
+    /// backend.
     pub fn set_pools(&self, pools: Pools) {
         let pools = Arc::new(PoolTable::new(pools, &mut self.service_table()));
         self.notify_all(|inbox| inbox.pools = Some(Arc::clone(&pools)));
     }
 
-    /// Accepts the clients in the listeners' queues, then closes all listeners. Open connections continue.
+    /// Accepts the clients in the listeners' queues, then closes all listeners. Open connections
+    /// continue.
     pub fn close_listeners(&self) {
         self.notify_all(|inbox| inbox.close_all_listeners = true);
     }
 
-    /// Leaves all new clients to a new daemon, which has copies of the listeners. Open connections continue. UDP sessions pass on
-    /// the backends' answers, until [`close_listeners`](Self::close_listeners) at the latest.
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. Open connections
+    /// continue. UDP sessions pass on the backends' answers, until
+    /// [`close_listeners`](Self::close_listeners) at the latest.
     pub fn pass_listeners_on(&self) {
         self.notify_all(|inbox| inbox.pass_listeners_on = true);
     }
 
-    /// Copies of all listeners, for a new daemon. The channel closes when all workers have answered.
+    /// Copies of all listeners, for a new daemon. The channel closes when all workers have
+    /// answered.
     pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
         let (sender, copies) = mpsc::channel();
         self.notify_all(|inbox| inbox.copy_listeners_to = Some(sender.clone()));
         copies
     }
 
-    /// Cuts the connections of clients that connected to one of `addresses`: those of one service, or all.
+    /// Cuts the connections of clients that connected to one of `addresses`: those of one service,
+    /// or all.
     ///
-    /// For addresses that have moved to another node: if packets of these clients no longer arrive here, their
-    /// connections would only wait for a timeout.
+    /// For addresses that have moved to another node: if packets of these clients no longer arrive
+    /// here, their connections would only wait for a timeout.
     pub fn abandon_connections(&self, service: Option<ServiceId>, addresses: &[IpAddr]) {
         let index = service.and_then(|service| self.service_table().index_of(service));
         if service.is_none() || index.is_some() {
@@ -270,7 +292,8 @@ impl Proxy {
         self.notify_all(|inbox| inbox.cut_services.extend(index));
     }
 
-    /// Counts the connections of clients that connected to one of `addresses`, and the UDP sessions that expect an answer soon.
+    /// Counts the connections of clients that connected to one of `addresses`, and the UDP sessions
+    /// that expect an answer soon.
     pub fn count_connections(&self, addresses: &[IpAddr]) -> ConnectionCount {
         let count = |worker: &WorkerHandle| {
             let count = Arc::default();
@@ -280,7 +303,8 @@ impl Proxy {
         ConnectionCount(self.workers.iter().map(count).collect())
     }
 
-    /// The open TCP connections of one service, or of all. The channel closes when all workers have sent theirs.
+    /// The open TCP connections of one service, or of all. The channel closes when all workers have
+    /// sent theirs.
     pub fn list_connections(&self, service: Option<ServiceId>) -> mpsc::Receiver<OpenConnection> {
         let (sender, connections) = mpsc::channel();
         let index = service.and_then(|service| self.service_table().index_of(service));
@@ -317,11 +341,15 @@ impl Proxy {
             counters.add_to(&mut sum, table.ids(), has_backends);
         }
         sum.proxied = sum.services.values().map(|service| service.active).sum();
-        self.forwarded.lock().unwrap_or_else(PoisonError::into_inner).add_to(&mut sum);
+        self.forwarded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .add_to(&mut sum);
         sum
     }
 
-    /// The connections and UDP sessions since the start, and whether clients wait at a limit now. Cheaper than [`counters`](Self::counters).
+    /// The connections and UDP sessions since the start, and whether clients wait at a limit now.
+    /// Cheaper than [`counters`](Self::counters).
     pub fn load(&self) -> (u64, bool) {
         let table = self.service_table();
         let services = table.counters.iter().flat_map(|counters| counters.loads());
@@ -330,7 +358,8 @@ impl Proxy {
         })
     }
 
-    /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note them, which costs two system calls each.
+    /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note
+    /// them, which costs two system calls each.
     pub fn watch_clients(&self, is_on: bool) -> Vec<AcceptedClient> {
         let take = |worker: &WorkerHandle| {
             worker.shared.is_watched.store(is_on, Ordering::Relaxed);
@@ -344,18 +373,26 @@ impl Proxy {
         self.workers.iter().flat_map(take).collect()
     }
 
-    /// Sets the numbers of connections that the kernel forwards. They count like those of the workers.
+    /// Sets the numbers of connections that the kernel forwards. They count like those of the
+    /// workers.
     pub fn set_forwarded(&self, forwarded: Forwarded) {
-        *self.forwarded.lock().unwrap_or_else(PoisonError::into_inner) = forwarded;
+        *self
+            .forwarded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = forwarded;
     }
 
-    /// How often the event loop of each worker has run. A healthy worker's count grows at least once per second.
+    /// How often the event loop of each worker has run. A healthy worker's count grows at least
+    /// once per second.
     pub fn loop_counts(&self) -> Vec<u64> {
-        self.workers.iter().map(|worker| worker.shared.loops.get()).collect()
+        self.workers
+            .iter()
+            .map(|worker| worker.shared.loops.get())
+            .collect()
     }
 
-    /// Closes all listeners, waits up to `timeout` for open connections to end, and cuts the others. Returns the final
-    /// counters.
+    /// Closes all listeners, waits up to `timeout` for open connections to end, and cuts the
+    /// others. Returns the final counters.
     pub fn stop(mut self, timeout: Duration) -> Counters {
         self.join_workers(now() + timeout);
         self.counters()
@@ -363,7 +400,11 @@ impl Proxy {
 
     fn join_workers(&mut self, cut_at: Time) {
         self.notify_all(|inbox| inbox.stop_at = inbox.stop_at.or(Some(cut_at)));
-        for thread in self.workers.iter_mut().filter_map(|worker| worker.thread.take()) {
+        for thread in self
+            .workers
+            .iter_mut()
+            .filter_map(|worker| worker.thread.take())
+        {
             if thread.join().is_err() {
                 tracing::error!("a proxy worker panicked");
             }
@@ -377,7 +418,9 @@ impl Proxy {
     }
 
     fn service_table(&self) -> MutexGuard<'_, ServiceTable> {
-        self.service_table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.service_table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -408,7 +451,13 @@ struct WorkerHandle {
 impl WorkerHandle {
     /// Changes the worker's inbox and wakes the worker.
     fn notify(&self, change: impl FnOnce(&mut WorkerInbox)) {
-        change(&mut self.shared.inbox.lock().unwrap_or_else(PoisonError::into_inner));
+        change(
+            &mut self
+                .shared
+                .inbox
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
         if let Err(error) = self.waker.wake() {
             // The worker also reads its inbox once per second.
             tracing::warn!(%error, "a proxy worker could not be woken");
@@ -467,7 +516,11 @@ struct WorkerInbox {
 }
 
 /// Whether `closed` contains this listener.
-fn is_closed(closed: &[(ServiceIndex, SocketAddr)], service: ServiceIndex, socket: &Socket) -> bool {
+fn is_closed(
+    closed: &[(ServiceIndex, SocketAddr)],
+    service: ServiceIndex,
+    socket: &Socket,
+) -> bool {
     socket
         .local_addr()
         .ok()
@@ -475,11 +528,14 @@ fn is_closed(closed: &[(ServiceIndex, SocketAddr)], service: ServiceIndex, socke
         .is_some_and(|address| closed.contains(&(service, address)))
 }
 
-/// The time of the monotonic clock. Not with `rustix`, because its way to read the clock crashes under valgrind, which counts
-/// the proxy's instructions.
+/// The time of the monotonic clock. Not with `rustix`, because its way to read the clock crashes
+/// under valgrind, which counts the proxy's instructions.
 #[allow(unsafe_code)]
 fn now() -> Time {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut now = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: the call writes to `now`, which lives long enough. It never fails for this clock.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
     Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)

@@ -12,11 +12,13 @@ use chinthe_config::Transport;
 
 /// Opens a non-blocking listener for one worker.
 ///
-/// `SO_REUSEPORT` allows one listener per worker at the same address. It would also let another process of the same
-/// user share the port, so call [`check_port_is_free`] first. `IP_FREEBIND` allows a VIP that this node does not hold.
+/// `SO_REUSEPORT` allows one listener per worker at the same address. It would also let another
+/// process of the same user share the port, so call [`check_port_is_free`] first. `IP_FREEBIND`
+/// allows a VIP that this node does not hold.
 ///
-/// Up to `backlog` clients wait to be accepted; `net.core.somaxconn` is the upper limit. Accepted sockets inherit
-/// `congestion_control`. `bind` binds the socket; for ports below 1024 that needs a privilege.
+/// Up to `backlog` clients wait to be accepted; `net.core.somaxconn` is the upper limit. Accepted
+/// sockets inherit `congestion_control`. `bind` binds the socket; for ports below 1024 that needs a
+/// privilege.
 pub fn listen(
     address: SocketAddr,
     backlog: u16,
@@ -46,7 +48,8 @@ pub fn prepare_listener(
     Ok(socket)
 }
 
-/// Opens the socket of a UDP service for one worker. The kernel gives all datagrams of one client address and port to the same worker.
+/// Opens the socket of a UDP service for one worker. The kernel gives all datagrams of one client
+/// address and port to the same worker.
 pub fn listen_udp(
     address: SocketAddr,
     bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
@@ -62,22 +65,28 @@ pub fn listen_udp(
     Ok(socket)
 }
 
-/// Checks that no process, including this one, listens at `address`. The error is [`io::ErrorKind::AddrInUse`] otherwise.
+/// Checks that no process, including this one, listens at `address`. The error is
+/// [`io::ErrorKind::AddrInUse`] otherwise.
 pub fn check_port_is_free(transport: Transport, address: SocketAddr) -> io::Result<()> {
     new_socket(transport, address)?.bind(&address.into())
 }
 
-/// Checks a TCP congestion control. The error is [`io::ErrorKind::NotFound`] if the kernel does not have it, and
-/// [`io::ErrorKind::PermissionDenied`] if it is reserved for privileged users.
+/// Checks a TCP congestion control. The error is [`io::ErrorKind::NotFound`] if the kernel does not
+/// have it, and [`io::ErrorKind::PermissionDenied`] if it is reserved for privileged users.
 pub fn check_congestion_control(name: &str) -> io::Result<()> {
-    Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?.set_tcp_congestion(name.as_bytes())
+    Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?
+        .set_tcp_congestion(name.as_bytes())
 }
 
 fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
     let is_tcp = transport == Transport::Tcp;
-    let socket =
-        Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
-    // Connections of an earlier process in TIME_WAIT must not block the port. With UDP, other programs could share it.
+    let socket = Socket::new(
+        Domain::for_address(address),
+        if is_tcp { Type::STREAM } else { Type::DGRAM },
+        None,
+    )?;
+    // Connections of an earlier process in TIME_WAIT must not block the port. With UDP, other
+    // programs could share it.
     socket.set_reuse_address(is_tcp)?;
     match address {
         SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
@@ -90,13 +99,20 @@ fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// How many connections may be open at once: as `configured`, or as many as the limit of open files allows.
+/// How many connections may be open at once: as `configured`, or as many as the limit of open files
+/// allows.
 ///
-/// Raises the soft limit of open files to the hard limit. Logs a warning if it is too low for `configured`.
-pub(super) fn max_connections(configured: Option<usize>, workers: usize, listeners: usize) -> usize {
+/// Raises the soft limit of open files to the hard limit. Logs a warning if it is too low for
+/// `configured`.
+pub(super) fn max_connections(
+    configured: Option<usize>,
+    workers: usize,
+    listeners: usize,
+) -> usize {
     let descriptors = raise_open_files_limit();
     let pipes = 2 * MAX_PIPES * workers;
-    let reserved = RESERVED_DESCRIPTORS + (pipes + listeners.saturating_sub(USUAL_LISTENERS)) as u64;
+    let reserved =
+        RESERVED_DESCRIPTORS + (pipes + listeners.saturating_sub(USUAL_LISTENERS)) as u64;
     let possible = connections_for(descriptors, reserved);
     if let Some(max_connections) = configured.filter(|configured| *configured > possible) {
         tracing::warn!(
@@ -114,26 +130,43 @@ pub(super) fn max_connections(configured: Option<usize>, workers: usize, listene
 /// Returns the new soft limit. If the kernel refuses to raise it, it stays as it is.
 pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     let is_raised = limit.current == limit.maximum || setrlimit(Resource::Nofile, raised).is_ok();
-    if is_raised { limit.maximum } else { limit.current }.unwrap_or(u64::MAX)
+    if is_raised {
+        limit.maximum
+    } else {
+        limit.current
+    }
+    .unwrap_or(u64::MAX)
 }
 
-/// Lets the kernel allocate its table for the first 65,536 descriptors now. That takes 512 KiB of its memory.
+/// Lets the kernel allocate its table for the first 65,536 descriptors now. That takes 512 KiB of
+/// its memory.
 ///
-/// The kernel doubles the table when it is full. Each time, all threads that open a descriptor wait for an RCU grace period, which
-/// lasts hundreds of milliseconds on a busy machine. A burst of clients would stall workers and driver several times in a row.
+/// The kernel doubles the table when it is full. Each time, all threads that open a descriptor wait
+/// for an RCU grace period, which lasts hundreds of milliseconds on a busy machine. A burst of
+/// clients would stall workers and driver several times in a row.
 pub fn grow_descriptor_table() {
     const ENOUGH: u64 = 65_536;
-    let count = getrlimit(Resource::Nofile).current.map_or(ENOUGH, |limit| limit.min(ENOUGH));
+    let count = getrlimit(Resource::Nofile)
+        .current
+        .map_or(ENOUGH, |limit| limit.min(ENOUGH));
     // The table never shrinks. After an error it grows on demand.
-    drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), count.saturating_sub(1) as i32));
+    drop(rustix::io::fcntl_dupfd_cloexec(
+        std::io::stderr(),
+        count.saturating_sub(1) as i32,
+    ));
 }
 
 /// Each connection needs two descriptors.
 fn connections_for(descriptors: u64, reserved: u64) -> usize {
     let connections = descriptors.saturating_sub(reserved) / 2;
-    usize::try_from(connections).unwrap_or(usize::MAX).clamp(1, MAX_CONNECTIONS)
+    usize::try_from(connections)
+        .unwrap_or(usize::MAX)
+        .clamp(1, MAX_CONNECTIONS)
 }
 
 /// File descriptors for listeners, health checks, peers, the admin server and logs.
@@ -141,7 +174,8 @@ const RESERVED_DESCRIPTORS: u64 = 256;
 /// The part of the reserved descriptors that is for listeners.
 const USUAL_LISTENERS: usize = 64;
 
-/// Limit where the number of open files is unlimited. A connection takes about 16 kB of kernel memory.
+/// Limit where the number of open files is unlimited. A connection takes about 16 kB of kernel
+/// memory.
 const MAX_CONNECTIONS: usize = 1_000_000;
 
 #[cfg(test)]
@@ -159,7 +193,12 @@ mod tests {
         let first = listen((Ipv4Addr::LOCALHOST, 0).into(), 16, None, bind).unwrap();
         let address = first.local_addr().unwrap().as_socket().unwrap();
         let second = listen(address, 16, None, bind).unwrap();
-        assert_eq!(check_port_is_free(Transport::Tcp, address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            check_port_is_free(Transport::Tcp, address)
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::AddrInUse
+        );
         drop((first, second));
         check_port_is_free(Transport::Tcp, address).unwrap();
     }

@@ -1,4 +1,5 @@
-//! The list of open TCP connections. A worker makes it in small steps, between which it relays data.
+//! The list of open TCP connections. A worker makes it in small steps, between which it relays
+//! data.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -48,17 +49,29 @@ impl Listing {
         recipient: Sender<OpenConnection>,
         waker: Arc<Waker>,
     ) -> Self {
-        Self { service, recipient, waker, next_slot: 0 }
+        Self {
+            service,
+            recipient,
+            waker,
+            next_slot: 0,
+        }
     }
 
     /// Sends the next connections. Returns false at the end, or if the recipient needs no more.
     #[inline(never)]
-    pub(super) fn advance(&mut self, connections: &ConnectionTable, context: &WorkerContext) -> bool {
+    pub(super) fn advance(
+        &mut self,
+        connections: &ConnectionTable,
+        context: &WorkerContext,
+    ) -> bool {
         let slots = self.next_slot..self.next_slot + SLOTS_PER_STEP;
         self.next_slot = slots.end;
         let is_received = slots
             .filter_map(|slot| connections.get(slot))
-            .filter(|connection| self.service.is_none_or(|service| service == connection.service))
+            .filter(|connection| {
+                self.service
+                    .is_none_or(|service| service == connection.service)
+            })
             .filter_map(|connection| connection.describe(context))
             .all(|connection| self.recipient.send(connection).is_ok());
         is_received && self.next_slot < connections.slots() && self.waker.wake().is_ok()

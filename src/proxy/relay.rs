@@ -30,7 +30,13 @@ pub(super) struct Relay {
 impl Relay {
     pub(super) fn new(backend: Side, counters: Arc<TargetCounters>, now: Time) -> Self {
         let (upload, download) = Default::default();
-        Self { counters, backend, upload, download, last_activity: now }
+        Self {
+            counters,
+            backend,
+            upload,
+            download,
+            last_activity: now,
+        }
     }
 
     /// `None` if the backend has reset the connection.
@@ -56,17 +62,28 @@ impl Relay {
     }
 
     /// Relays data in both directions. Returns the bytes that were written.
-    pub(super) fn advance(&mut self, client: &mut Side, context: &mut WorkerContext) -> (Bytes, Outcome) {
+    pub(super) fn advance(
+        &mut self,
+        client: &mut Side,
+        context: &mut WorkerContext,
+    ) -> (Bytes, Outcome) {
         let backend = &mut self.backend;
         let mut up = Progress::default();
         let mut down = Progress::default();
-        // One direction can find out that a side is reset. That ends the other direction too, so both run again.
+        // One direction can find out that a side is reset. That ends the other direction too, so
+        // both run again.
         loop {
             let resets = (client.is_reset, backend.is_reset);
             let is_last = self.download.is_done();
-            up = up.and(self.upload.advance(client, backend, &mut context.buffers, is_last));
+            up = up.and(
+                self.upload
+                    .advance(client, backend, &mut context.buffers, is_last),
+            );
             let is_last = self.upload.is_done();
-            down = down.and(self.download.advance(backend, client, &mut context.buffers, is_last));
+            down = down.and(
+                self.download
+                    .advance(backend, client, &mut context.buffers, is_last),
+            );
             if (client.is_reset, backend.is_reset) == resets {
                 break;
             }
@@ -83,10 +100,17 @@ impl Relay {
         } else {
             Outcome::Wait
         };
-        (Bytes { received: up.written, sent: down.written }, outcome)
+        (
+            Bytes {
+                received: up.written,
+                sent: down.written,
+            },
+            outcome,
+        )
     }
 
-    /// Whether the proxy waits for the client, and whether for the backend: for data, or until it accepts what was sent.
+    /// Whether the proxy waits for the client, and whether for the backend: for data, or until it
+    /// accepts what was sent.
     fn awaits(&self) -> (bool, bool) {
         let reads = |flow: &Flow| !flow.is_ending() && !flow.is_blocked();
         let client = reads(&self.upload) || self.download.is_blocked();
@@ -99,7 +123,11 @@ impl Relay {
         let (awaits_client, awaits_backend) = self.awaits();
         if idle >= timeouts.server && (awaits_backend || !awaits_client) {
             let is_client_silent = awaits_client && idle >= timeouts.client;
-            return Outcome::Close(if is_client_silent { End::ClientTimeout } else { End::ServerTimeout });
+            return Outcome::Close(if is_client_silent {
+                End::ClientTimeout
+            } else {
+                End::ServerTimeout
+            });
         }
         if idle < timeouts.client || !awaits_client {
             return Outcome::Wait;

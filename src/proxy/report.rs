@@ -19,29 +19,30 @@ pub enum ProxyReport {
         /// Why the connect failed.
         reason: ConnectFailure,
     },
-    /// A connect takes much longer than usual for this backend. The proxy tries the next backend for this client if
-    /// there is one. Otherwise it continues to wait.
+    /// A connect takes much longer than usual for this backend. The proxy tries the next backend
+    /// for this client if there is one. Otherwise it continues to wait.
     ConnectOverdue {
         /// The backend.
         backend: BackendId,
         /// The address of the backend that is slow.
         address: SocketAddr,
     },
-    /// A client's connection was closed because it has waited for a backend in vain, or because the service has been
-    /// without one for too long.
+    /// A client's connection was closed because it has waited for a backend in vain, or because the
+    /// service has been without one for too long.
     NoBackend {
         /// The service.
         service: ServiceId,
     },
-    /// Clients wait because a limit of connections is reached. Each worker reports it at most once per second.
+    /// Clients wait because a limit of connections is reached. Each worker reports it at most once
+    /// per second.
     Full {
         /// The service.
         service: ServiceId,
         /// The source of more than half of the connections, if there is one.
         main_source: Option<Source>,
     },
-    /// A client was refused because its source has as many connections as it may have. Each worker reports it at most once
-    /// per second.
+    /// A client was refused because its source has as many connections as it may have. Each worker
+    /// reports it at most once per second.
     SourceLimit {
         /// The service.
         service: ServiceId,
@@ -83,7 +84,8 @@ impl ConnectFailure {
 pub enum Rejection {
     /// No backend was usable, and the queue timeout was over.
     NoBackend,
-    /// This host has no file descriptor, memory or port left for the connection to the backend, or no room for a UDP session.
+    /// This host has no file descriptor, memory or port left for the connection to the backend, or
+    /// no room for a UDP session.
     Resources,
     /// The client reset the connection, or closed it while it waited for a backend.
     ClientGone,

@@ -1,4 +1,5 @@
-//! The services of the current plan and of earlier ones, with what must survive a reload: counters, turns and sources.
+//! The services of the current plan and of earlier ones, with what must survive a reload: counters,
+//! turns and sources.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +14,8 @@ use chinthe_core::{BackendId, ServiceId, Time};
 
 /// All services since the start of the process.
 ///
-/// A removed service stays in the table without backends, because its open connections still refer to it.
+/// A removed service stays in the table without backends, because its open connections still refer
+/// to it.
 #[derive(Debug, Default)]
 pub(super) struct ServiceTable {
     services: Vec<ServicePlan>,
@@ -27,7 +29,8 @@ pub(super) struct ServiceTable {
     pub(super) counters: Vec<Arc<WorkerCounters>>,
 }
 
-/// Position of a service in the table and in everything that a worker keeps per service. It never changes.
+/// Position of a service in the table and in everything that a worker keeps per service. It never
+/// changes.
 ///
 /// 32 bits keep connections small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +65,10 @@ pub(super) struct SharedCounts {
 
 impl ServiceTable {
     pub(super) fn new(workers: usize) -> Self {
-        Self { counters: vec![Arc::default(); workers], ..Self::default() }
+        Self {
+            counters: vec![Arc::default(); workers],
+            ..Self::default()
+        }
     }
 
     /// Replaces the plan. Returns one [`WorkerPlan`] per worker.
@@ -92,19 +98,30 @@ impl ServiceTable {
     }
 
     pub(super) fn index_of(&self, id: ServiceId) -> Option<ServiceIndex> {
-        self.services.iter().position(|service| service.id == id).map(ServiceIndex::at)
+        self.services
+            .iter()
+            .position(|service| service.id == id)
+            .map(ServiceIndex::at)
     }
 
     /// Replaces each id by its index, and drops the entries of unknown services.
     pub(super) fn with_indexes<T>(&self, entries: Vec<(ServiceId, T)>) -> Vec<(ServiceIndex, T)> {
-        entries.into_iter().filter_map(|(id, entry)| Some((self.index_of(id)?, entry))).collect()
+        entries
+            .into_iter()
+            .filter_map(|(id, entry)| Some((self.index_of(id)?, entry)))
+            .collect()
     }
 
     pub(super) fn load(&mut self, target: &Target) -> Arc<Load> {
-        Arc::clone(self.loads.entry((target.backend, target.address)).or_default())
+        Arc::clone(
+            self.loads
+                .entry((target.backend, target.address))
+                .or_default(),
+        )
     }
 
-    /// Removes the loads that neither pools nor connections refer to. The addresses of a name can change without end.
+    /// Removes the loads that neither pools nor connections refer to. The addresses of a name can
+    /// change without end.
     pub(super) fn remove_unused_loads(&mut self) {
         self.loads.retain(|_, load| Arc::strong_count(load) > 1);
     }
@@ -131,7 +148,9 @@ impl SharedCounts {
             return true;
         };
         let next = |open| (open < limit).then_some(open + 1);
-        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.open
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .is_ok()
     }
 
     pub(super) fn remove_connection(&self) {

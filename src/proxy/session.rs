@@ -1,7 +1,7 @@
 //! One UDP session: the datagrams between one address and port of a client, and its backend.
 //!
-//! Each session has its own socket to the backend, so the backend's answers identify the client. The proxy has no queue: it drops
-//! a datagram that a socket does not accept.
+//! Each session has its own socket to the backend, so the backend's answers identify the client.
+//! The proxy has no queue: it drops a datagram that a socket does not accept.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -27,7 +27,8 @@ pub(super) const DATAGRAMS_PER_TURN: usize = 64;
 /// The longest datagram that a session keeps for the next backend, in bytes.
 const LONGEST_KEPT: usize = 1500;
 
-/// How long a node that hands its clients over waits after a session's last datagram. This is the default timeout of resolvers.
+/// How long a node that hands its clients over waits after a session's last datagram. This is the
+/// default timeout of resolvers.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
 /// What identifies a session.
@@ -47,7 +48,8 @@ pub(super) struct Session {
     token: Token,
     selection: BackendSelection,
     backend: Backend,
-    /// The latest datagram, until an answer arrives. The next backend gets it if this one refuses it.
+    /// The latest datagram, until an answer arrives. The next backend gets it if this one refuses
+    /// it.
     unanswered: Option<Vec<u8>>,
     /// How many more datagrams the client has sent than the backend.
     missing_answers: u32,
@@ -68,12 +70,19 @@ struct Backend {
     permit: BackendPermit,
 }
 
-/// Each session needs a local port. A quarter of them stays free for health checks and name lookups.
+/// Each session needs a local port. A quarter of them stays free for health checks and name
+/// lookups.
 pub(super) fn usable_ports() -> usize {
     const DEFAULT_PORTS: usize = 28_232;
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let mut ends = range.split_whitespace().filter_map(|port| port.parse::<usize>().ok());
-    let ports = ends.next().zip(ends.next()).map_or(DEFAULT_PORTS, |(first, last)| last.abs_diff(first) + 1);
+    let range =
+        std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let mut ends = range
+        .split_whitespace()
+        .filter_map(|port| port.parse::<usize>().ok());
+    let ports = ends
+        .next()
+        .zip(ends.next())
+        .map_or(DEFAULT_PORTS, |(first, last)| last.abs_diff(first) + 1);
     ports - ports / 4
 }
 
@@ -87,7 +96,11 @@ impl Backend {
         context: &WorkerContext,
     ) -> Result<Self, Rejection> {
         let open_socket = |address: SocketAddr| {
-            let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+            let socket = Socket::new(
+                Domain::for_address(address),
+                Type::DGRAM.nonblocking(),
+                None,
+            )?;
             socket.connect(&address.into())?;
             io::Result::Ok(UdpSocket::from(socket))
         };
@@ -96,13 +109,22 @@ impl Backend {
             let address = context.destination(service, &target, || Some(client.frontend));
             match open_socket(address).map_err(|error| start_error(&error)) {
                 Ok(socket) => {
-                    // Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in it.
+                    // Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in
+                    // it.
                     let data = EventData::new_u64(token.0 as u64);
                     let registered = epoll::add(&context.registry, &socket, data, EventFlags::IN);
                     registered.map_err(|_| Rejection::Resources)?;
-                    let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
+                    let counters = context
+                        .backend_counters(target.backend)
+                        .cloned()
+                        .unwrap_or_default();
                     counters.active.add(1);
-                    return Ok(Self { target, socket, counters, permit });
+                    return Ok(Self {
+                        target,
+                        socket,
+                        counters,
+                        permit,
+                    });
                 }
                 // Unlike with TCP, another backend would get no port either.
                 Err(StartError::Resources | StartError::Failed(ConnectFailure::NoPort)) => {
@@ -150,19 +172,29 @@ impl Session {
         })
     }
 
-    /// Counts the session, after [`WorkerContext::add_connection`] has found room for it. [`end`](Self::end) has to follow.
+    /// Counts the session, after [`WorkerContext::add_connection`] has found room for it.
+    /// [`end`](Self::end) has to follow.
     pub(super) fn start(self, source: Option<SourcePermit>, context: &WorkerContext) -> Self {
         context.counters(self.service).connections.add(1);
         context.counters(self.service).active.add(1);
         self.backend.counters.connections.add(1);
-        Self { _source: source, ..self }
+        Self {
+            _source: source,
+            ..self
+        }
     }
 
     /// Passes a datagram of the client on. Fails if no backend is left.
     pub(super) fn send(&mut self, bytes: &[u8], context: &WorkerContext) -> Result<(), Rejection> {
         self.unanswered = (bytes.len() <= LONGEST_KEPT).then(|| bytes.to_vec());
         self.missing_answers = self.missing_answers.saturating_add(1);
-        self.count(Bytes { received: bytes.len() as u64, sent: 0 }, context);
+        self.count(
+            Bytes {
+                received: bytes.len() as u64,
+                sent: 0,
+            },
+            context,
+        );
         match self.backend.socket.send(bytes) {
             Ok(_) => Ok(()),
             Err(error) => self.handle_error(&error, context),
@@ -176,7 +208,9 @@ impl Session {
         buffer: &mut [u8],
         context: &WorkerContext,
     ) -> Result<(), Rejection> {
-        let Client { address, frontend, .. } = self.client;
+        let Client {
+            address, frontend, ..
+        } = self.client;
         for _ in 0..DATAGRAMS_PER_TURN {
             match self.backend.socket.recv(buffer) {
                 Ok(length) => {
@@ -184,9 +218,15 @@ impl Session {
                     let is_last = self.missing_answers == 1;
                     self.missing_answers = self.missing_answers.saturating_sub(1);
                     self.selection.forget_failures();
-                    let sent =
-                        datagram::send(listener, &buffer[..length], frontend.ip(), address).unwrap_or(0);
-                    self.count(Bytes { received: 0, sent: sent as u64 }, context);
+                    let sent = datagram::send(listener, &buffer[..length], frontend.ip(), address)
+                        .unwrap_or(0);
+                    self.count(
+                        Bytes {
+                            received: 0,
+                            sent: sent as u64,
+                        },
+                        context,
+                    );
                     // Most queries have one reply. A further `recv` would only fail.
                     if is_last {
                         break;
@@ -199,20 +239,35 @@ impl Session {
         Ok(())
     }
 
-    /// Moves to the next backend if ICMP has reported that this one can't be reached. Other errors concern one datagram.
-    fn handle_error(&mut self, error: &io::Error, context: &WorkerContext) -> Result<(), Rejection> {
+    /// Moves to the next backend if ICMP has reported that this one can't be reached. Other errors
+    /// concern one datagram.
+    fn handle_error(
+        &mut self,
+        error: &io::Error,
+        context: &WorkerContext,
+    ) -> Result<(), Rejection> {
         use ConnectFailure::{NoRoute, Refused, Unreachable};
-        let StartError::Failed(reason @ (Refused | Unreachable | NoRoute)) = start_error(error) else {
+        let StartError::Failed(reason @ (Refused | Unreachable | NoRoute)) = start_error(error)
+        else {
             return Ok(());
         };
         context.report_connect_failure(self.service, self.backend.target, reason);
         self.selection.exclude(self.backend.target);
-        self.backend = Backend::open(&mut self.selection, self.service, self.client, self.token, context)?;
+        self.backend = Backend::open(
+            &mut self.selection,
+            self.service,
+            self.client,
+            self.token,
+            context,
+        )?;
         self.backend.counters.connections.add(1);
         context.count_retry(self.service, self.record.as_deref_mut());
         if let Some(bytes) = &self.unanswered {
             // A refusal arrives as an event.
-            self.backend.counters.received.add(self.backend.socket.send(bytes).unwrap_or(0) as u64);
+            self.backend
+                .counters
+                .received
+                .add(self.backend.socket.send(bytes).unwrap_or(0) as u64);
         }
         Ok(())
     }
@@ -241,7 +296,9 @@ impl Session {
 
     /// Why the session can't stay at its backend. `None` if it can.
     pub(super) fn reason_to_leave(&self, context: &WorkerContext) -> Option<End> {
-        context.pools.reason_to_leave(self.service, self.backend.target.address)
+        context
+            .pools
+            .reason_to_leave(self.service, self.backend.target.address)
     }
 
     /// Updates the counters and the log.
@@ -251,9 +308,15 @@ impl Session {
             let target = self.backend.target;
             let address = context.destination(self.service, &target, || Some(self.client.frontend));
             let (waited, connected_after) = (Duration::ZERO, Duration::ZERO);
-            record.served = Some(Served { backend: target.backend, address, waited, connected_after });
+            record.served = Some(Served {
+                backend: target.backend,
+                address,
+                waited,
+                connected_after,
+            });
             (record.end, record.duration) = (end, duration);
-            (record.service_connections, record.node_connections) = context.open_connections(self.service);
+            (record.service_connections, record.node_connections) =
+                context.open_connections(self.service);
             record.backend_connections = self.backend.permit.open();
             (context.config.log)(record);
         }

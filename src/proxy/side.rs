@@ -1,4 +1,5 @@
-//! One side of a proxied connection (a registered non-blocking socket), and the pipes for `splice(2)`.
+//! One side of a proxied connection (a registered non-blocking socket), and the pipes for
+//! `splice(2)`.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -23,9 +24,9 @@ const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 
 /// A socket and its readiness.
 ///
-/// Edge-triggered epoll reports a change once. The flags store it until a system call shows that it no longer holds.
-/// Closing the socket also removes it from epoll. Events that are still in the current batch are recognized by their
-/// tag.
+/// Edge-triggered epoll reports a change once. The flags store it until a system call shows that it
+/// no longer holds. Closing the socket also removes it from epoll. Events that are still in the
+/// current batch are recognized by their tag.
 #[derive(Debug)]
 pub(super) struct Side {
     socket: TcpStream,
@@ -41,15 +42,16 @@ pub(super) struct Side {
     read_closed: bool,
     /// The socket has an error, which a read returns after the remaining data.
     pub(super) has_error: bool,
-    /// Urgent data has arrived. A read stops at its mark, so a short read does not mean that the socket is empty.
+    /// Urgent data has arrived. A read stops at its mark, so a short read does not mean that the
+    /// socket is empty.
     pub(super) has_urgent_data: bool,
     /// A read or write failed: the connection is gone.
     pub(super) is_reset: bool,
     nagle: Nagle,
 }
 
-/// The state of Nagle's algorithm. It would only delay the proxy's pieces, but it never delays the first one. So a connection with one
-/// request saves the system call that switches it off.
+/// The state of Nagle's algorithm. It would only delay the proxy's pieces, but it never delays the
+/// first one. So a connection with one request saves the system call that switches it off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Nagle {
     BeforeFirstWrite,
@@ -74,8 +76,9 @@ pub(super) enum Read {
 impl Side {
     /// Registers a connected socket.
     ///
-    /// The socket is writable, so epoll watches for that only after the send buffer was full: every acknowledgement could
-    /// otherwise wake the worker. See [`watch_writable`](Self::watch_writable).
+    /// The socket is writable, so epoll watches for that only after the send buffer was full: every
+    /// acknowledgement could otherwise wake the worker. See
+    /// [`watch_writable`](Self::watch_writable).
     pub(super) fn connected(
         socket: TcpStream,
         registry: &Registry,
@@ -84,7 +87,12 @@ impl Side {
     ) -> io::Result<Self> {
         registry.register(&mut SourceFd(&socket.as_raw_fd()), token, READABLE)?;
         // The socket has inherited `TCP_NODELAY` from its listener.
-        Ok(Self { writable: true, watches_writable: false, nagle: Nagle::Off, ..Self::new(socket, tag) })
+        Ok(Self {
+            writable: true,
+            watches_writable: false,
+            nagle: Nagle::Off,
+            ..Self::new(socket, tag)
+        })
     }
 
     /// Registers a connecting socket. It becomes writable when the connect succeeds or fails.
@@ -94,7 +102,11 @@ impl Side {
         token: Token,
         tag: u32,
     ) -> io::Result<Self> {
-        registry.register(&mut SourceFd(&socket.as_raw_fd()), token, READABLE | Interest::WRITABLE)?;
+        registry.register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            token,
+            READABLE | Interest::WRITABLE,
+        )?;
         Ok(Self::new(socket, tag))
     }
 
@@ -130,26 +142,39 @@ impl Side {
         Ok(())
     }
 
-    /// The bytes that have arrived from the peer, and those that it has acknowledged. The kernel counts them anyway, so a
-    /// connection needs no memory for them.
+    /// The bytes that have arrived from the peer, and those that it has acknowledged. The kernel
+    /// counts them anyway, so a connection needs no memory for them.
     #[allow(unsafe_code)]
     pub(super) fn transferred(&self) -> Bytes {
-        // The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and `tcpi_bytes_received`.
+        // The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and
+        // `tcpi_bytes_received`.
         let mut info = [0_u64; 17];
         let mut length = size_of_val(&info) as libc::socklen_t;
         let (socket, buffer) = (self.socket.as_raw_fd(), info.as_mut_ptr().cast());
-        // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers are 0.
-        unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &raw mut length) };
+        // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers
+        // are 0.
+        unsafe {
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                buffer,
+                &raw mut length,
+            )
+        };
         let [.., sent, received] = info;
         Bytes { received, sent }
     }
 
-    /// After `time` without data, TCP asks the peer whether it is still there. After twice this time without an answer the
-    /// connection has failed.
+    /// After `time` without data, TCP asks the peer whether it is still there. After twice this
+    /// time without an answer the connection has failed.
     pub(super) fn send_keepalives(&self, time: Duration) {
         let time = time.min(MAX_KEEPALIVE);
         let interval = (time / KEEPALIVES).max(Duration::from_secs(1));
-        let keepalive = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(KEEPALIVES);
+        let keepalive = TcpKeepalive::new()
+            .with_time(time)
+            .with_interval(interval)
+            .with_retries(KEEPALIVES);
         // Fails only if the connection has failed already.
         let _ = SockRef::from(&self.socket).set_tcp_keepalive(&keepalive);
     }
@@ -172,22 +197,28 @@ impl Side {
         self.read_closed
     }
 
-    /// Whether the peer is gone, as far as its socket shows: the connection has failed, or ended without unread data. A peer
-    /// that has sent its whole request may still wait for the answer.
+    /// Whether the peer is gone, as far as its socket shows: the connection has failed, or ended
+    /// without unread data. A peer that has sent its whole request may still wait for the answer.
     pub(super) fn has_left(&self) -> bool {
-        let is_empty =
-            || matches!(rustix::net::recv(&self.socket, &mut [0; 1][..], RecvFlags::PEEK), Ok((_, 0)));
+        let is_empty = || {
+            matches!(
+                rustix::net::recv(&self.socket, &mut [0; 1][..], RecvFlags::PEEK),
+                Ok((_, 0))
+            )
+        };
         self.has_error || self.read_closed && is_empty()
     }
 
-    /// Reads once. A short read has emptied the socket, so no further call is needed to find that out.
+    /// Reads once. A short read has emptied the socket, so no further call is needed to find that
+    /// out.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> Read {
         let capacity = buffer.len();
         match retry(|| Ok(rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty())?.1)) {
             Ok(0) => Read::End,
             Ok(count) => {
                 let is_empty = count < capacity && !self.has_urgent_data;
-                // With an error pending, only another read can tell whether an end of stream or a reset follows.
+                // With an error pending, only another read can tell whether an end of stream or a
+                // reset follows.
                 let last = is_empty && self.read_closed && !self.has_error;
                 self.readable = !is_empty || self.read_closed || self.has_error;
                 Read::Bytes { count, last }
@@ -196,9 +227,19 @@ impl Side {
         }
     }
 
-    /// Moves up to `max` bytes into an empty pipe. Unlike a read, a short splice may leave data in the socket.
+    /// Moves up to `max` bytes into an empty pipe. Unlike a read, a short splice may leave data in
+    /// the socket.
     pub(super) fn splice_into(&mut self, pipe: &Pipe, max: usize) -> Read {
-        match retry(|| Ok(splice(&self.socket, None, &pipe.write_end, None, max, SPLICE)?)) {
+        match retry(|| {
+            Ok(splice(
+                &self.socket,
+                None,
+                &pipe.write_end,
+                None,
+                max,
+                SPLICE,
+            )?)
+        }) {
             Ok(0) => Read::End,
             Ok(count) => Read::Bytes { count, last: false },
             Err(error) => self.read_error(&error),
@@ -220,7 +261,16 @@ impl Side {
         self.switch_nagle_off();
         let mut written = 0;
         while written < count {
-            match retry(|| Ok(splice(&pipe.read_end, None, &self.socket, None, count - written, SPLICE)?)) {
+            match retry(|| {
+                Ok(splice(
+                    &pipe.read_end,
+                    None,
+                    &self.socket,
+                    None,
+                    count - written,
+                    SPLICE,
+                )?)
+            }) {
                 Ok(0) => break,
                 Ok(more) => written += more,
                 Err(error) => {
@@ -232,7 +282,8 @@ impl Side {
         written
     }
 
-    /// Writes once. Returns how many bytes the socket accepted; fewer than all means that its buffer is full.
+    /// Writes once. Returns how many bytes the socket accepted; fewer than all means that its
+    /// buffer is full.
     ///
     /// With `more`, the kernel delays a small segment to send it together with what follows.
     pub(super) fn write(&mut self, bytes: &[u8], more: bool) -> usize {
@@ -240,7 +291,11 @@ impl Side {
             Nagle::BeforeFirstWrite => self.nagle = Nagle::AfterFirstWrite,
             Nagle::AfterFirstWrite | Nagle::Off => self.switch_nagle_off(),
         }
-        let flags = if more { SendFlags::NOSIGNAL | SendFlags::MORE } else { SendFlags::NOSIGNAL };
+        let flags = if more {
+            SendFlags::NOSIGNAL | SendFlags::MORE
+        } else {
+            SendFlags::NOSIGNAL
+        };
         match retry(|| Ok(rustix::net::send(&self.socket, bytes, flags)?)) {
             Ok(count) => {
                 self.writable = count == bytes.len();
@@ -271,8 +326,8 @@ impl Side {
 
     /// Closes the socket so that the peer sees an end of stream and no reset.
     ///
-    /// Closing a socket with unread data sends a reset. The end of stream is therefore sent first, and unread data is
-    /// discarded up to a limit.
+    /// Closing a socket with unread data sends a reset. The end of stream is therefore sent first,
+    /// and unread data is discarded up to a limit.
     pub(super) fn close_gracefully(self) {
         let _ = self.socket.shutdown(Shutdown::Write);
         self.discard_unread_data();
@@ -288,8 +343,8 @@ impl Side {
         }
     }
 
-    /// Closes the socket with a reset if the peer has acknowledged everything, and gracefully otherwise. A reset would
-    /// destroy the data in the send buffer.
+    /// Closes the socket with a reset if the peer has acknowledged everything, and gracefully
+    /// otherwise. A reset would destroy the data in the send buffer.
     pub(super) fn close_with_reset(self) {
         match unacknowledged_bytes(&self.socket) {
             Ok(0) => self.reset(),
@@ -297,15 +352,16 @@ impl Side {
         }
     }
 
-    /// Closes a backend's side, whose local port must be free for the next connection: after an end of stream, the
-    /// kernel sends the reset as soon as the backend has acknowledged everything.
+    /// Closes a backend's side, whose local port must be free for the next connection: after an end
+    /// of stream, the kernel sends the reset as soon as the backend has acknowledged everything.
     pub(super) fn close_and_free_port(self) {
         match unacknowledged_bytes(&self.socket) {
             Ok(0) => self.reset(),
             Ok(_) | Err(_) => {
                 reset_after_end_of_stream(&self.socket);
-                // Only closing the socket sends the end of stream. If it were sent earlier, the backend could answer with
-                // its own before the socket is closed, which leads to TIME_WAIT.
+                // Only closing the socket sends the end of stream. If it were sent earlier, the
+                // backend could answer with its own before the socket is closed, which leads to
+                // TIME_WAIT.
                 self.discard_unread_data();
             }
         }
@@ -343,8 +399,9 @@ pub(super) fn reset(socket: TcpStream) {
 fn reset_after_end_of_stream(socket: &TcpStream) {
     let seconds: libc::c_int = -1;
     let size = size_of_val(&seconds) as libc::socklen_t;
-    // SAFETY: `TCP_LINGER2` reads one `int` through the pointer, which is valid for it. The descriptor stays open while
-    // `socket` is borrowed. A failure only means that the port is in use for longer.
+    // SAFETY: `TCP_LINGER2` reads one `int` through the pointer, which is valid for it. The
+    // descriptor stays open while `socket` is borrowed. A failure only means that the port is in
+    // use for longer.
     unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -359,10 +416,14 @@ fn reset_after_end_of_stream(socket: &TcpStream) {
 #[allow(unsafe_code)]
 fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: `TIOCOUTQ` (on a socket: `SIOCOUTQ`) writes one `int` through the pointer, which is valid for it. The
-    // descriptor stays open while `socket` is borrowed.
+    // SAFETY: `TIOCOUTQ` (on a socket: `SIOCOUTQ`) writes one `int` through the pointer, which is
+    // valid for it. The descriptor stays open while `socket` is borrowed.
     let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-    if status == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
+    if status == 0 {
+        Ok(bytes)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 const READABLE: Interest = Interest::READABLE.add(Interest::PRIORITY);
@@ -392,7 +453,11 @@ pub(super) struct Pipe {
 impl Pipes {
     /// Each of the `max` pipes uses two file descriptors and up to [`PIPE_SIZE`] bytes.
     pub(super) fn new(max: usize) -> Self {
-        Self { idle: Vec::new(), existing: Arc::new(()), max }
+        Self {
+            idle: Vec::new(),
+            existing: Arc::new(()),
+            max,
+        }
     }
 
     /// An empty pipe. `None` if all are in use or the host is out of resources.
@@ -404,9 +469,14 @@ impl Pipes {
             return None;
         }
         let (read_end, write_end) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
-        // The kernel refuses this to unprivileged users with many pipes. The pipe then keeps its default size.
+        // The kernel refuses this to unprivileged users with many pipes. The pipe then keeps its
+        // default size.
         let _ = fcntl_setpipe_size(&write_end, PIPE_SIZE);
-        Some(Pipe { read_end, write_end, _existing: Arc::clone(&self.existing) })
+        Some(Pipe {
+            read_end,
+            write_end,
+            _existing: Arc::clone(&self.existing),
+        })
     }
 
     /// Returns an empty pipe. A pipe with data in it must be dropped instead.
@@ -446,9 +516,15 @@ mod tests {
     #[test]
     fn only_the_first_write_to_a_backend_has_nagles_algorithm() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut side = Side::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap(), 1);
+        let mut side = Side::new(
+            TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
+            1,
+        );
         for is_off in [false, true, true] {
-            assert_eq!((side.write(b"a", false), side.socket.nodelay().unwrap()), (1, is_off));
+            assert_eq!(
+                (side.write(b"a", false), side.socket.nodelay().unwrap()),
+                (1, is_off)
+            );
         }
     }
 }

@@ -17,7 +17,9 @@ impl From<IpAddr> for Source {
     fn from(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self(address),
-            IpAddr::V6(address) => Self(Ipv6Addr::from_bits(address.to_bits() & NETWORK_MASK).into()),
+            IpAddr::V6(address) => {
+                Self(Ipv6Addr::from_bits(address.to_bits() & NETWORK_MASK).into())
+            }
         }
     }
 }
@@ -43,13 +45,16 @@ pub struct SourceLimits {
 }
 
 impl SourceLimits {
-    pub(super) const NONE: Self = Self { open: None, rate: None };
+    pub(super) const NONE: Self = Self {
+        open: None,
+        rate: None,
+    };
 }
 
 /// The connections of one service by source, over all workers.
 ///
-/// This is the only lock that workers wait for. They use it only with limits per source, and hold it for the change of a few
-/// numbers.
+/// This is the only lock that workers wait for. They use it only with limits per source, and hold
+/// it for the change of a few numbers.
 #[derive(Debug, Default)]
 pub(super) struct SourceCounts(Mutex<Counts>);
 
@@ -110,7 +115,10 @@ impl SourceCounts {
         }
         count.open += 1;
         count.new += 1;
-        Some(SourcePermit { counts: Arc::clone(self), source })
+        Some(SourcePermit {
+            counts: Arc::clone(self),
+            source,
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {
@@ -152,8 +160,15 @@ mod tests {
     #[test]
     fn a_source_has_at_most_its_limit_and_uses_no_memory_without_connections() {
         let (counts, host) = (Arc::new(SourceCounts::default()), source("192.0.2.1"));
-        let limits = SourceLimits { open: Some(2), rate: None };
-        let permits = [(); 2].map(|()| counts.take_permit(host, limits, NOW).expect("a free permit"));
+        let limits = SourceLimits {
+            open: Some(2),
+            rate: None,
+        };
+        let permits = [(); 2].map(|()| {
+            counts
+                .take_permit(host, limits, NOW)
+                .expect("a free permit")
+        });
         assert!(counts.take_permit(host, limits, NOW).is_none());
         let other = counts.take_permit(source("192.0.2.2"), limits, NOW);
         assert!(other.is_some());
@@ -164,7 +179,10 @@ mod tests {
     #[test]
     fn a_source_gets_its_number_of_new_connections_in_each_second() {
         let (counts, host) = (Arc::new(SourceCounts::default()), source("192.0.2.1"));
-        let limits = SourceLimits { open: None, rate: Some(3) };
+        let limits = SourceLimits {
+            open: None,
+            rate: Some(3),
+        };
         for second in 0..3 {
             let now = NOW + SECOND * second;
             let accepted = (0..10).filter(|_| counts.take_permit(host, limits, now).is_some());
@@ -175,7 +193,10 @@ mod tests {
     #[test]
     fn sources_that_have_left_do_not_fill_the_memory() {
         let counts = Arc::new(SourceCounts::default());
-        let limits = SourceLimits { open: None, rate: Some(1) };
+        let limits = SourceLimits {
+            open: None,
+            rate: Some(1),
+        };
         for number in 0..100_000_u32 {
             let source = Source::from(IpAddr::from(number.to_be_bytes()));
             let now = NOW + Duration::from_millis(number.into());

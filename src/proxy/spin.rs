@@ -1,11 +1,12 @@
 //! Busy polling: how long a worker polls for events before it sleeps.
 //!
-//! Waking a sleeping processor takes about 40 µs on a virtual machine, as long as eight requests. With a few busy
-//! connections, such as a connection pool, this delay makes up the slowest percent of the answers. A worker therefore
-//! polls for a moment before it sleeps if all of this is true:
+//! Waking a sleeping processor takes about 40 µs on a virtual machine, as long as eight requests.
+//! With a few busy connections, such as a connection pool, this delay makes up the slowest percent
+//! of the answers. A worker therefore polls for a moment before it sleeps if all of this is true:
 //!
 //! * It has handled several events since its last sleep.
-//! * It has few connections. Many connections share the cost of a sleep, and then processor time matters more.
+//! * It has few connections. Many connections share the cost of a sleep, and then processor time
+//!   matters more.
 //! * It has not spliced data. Large transfers do not depend on latency.
 //! * Polling was useful recently. After each failure, the next polls are rarer.
 
@@ -32,8 +33,11 @@ pub(super) struct LoopStats {
 impl Spin {
     /// How long to poll before the next sleep.
     pub(super) fn duration(&mut self, stats: LoopStats) -> Duration {
-        self.events_since_sleep =
-            if stats.was_spliced { 0 } else { self.events_since_sleep.saturating_add(stats.events) };
+        self.events_since_sleep = if stats.was_spliced {
+            0
+        } else {
+            self.events_since_sleep.saturating_add(stats.events)
+        };
         if self.events_since_sleep < MIN_EVENTS || stats.connections > MAX_CONNECTIONS {
             return Duration::ZERO;
         }
@@ -72,7 +76,11 @@ mod tests {
 
     /// A loop that handled this many events on eight connections.
     const fn events(events: usize) -> LoopStats {
-        LoopStats { events, connections: 8, was_spliced: false }
+        LoopStats {
+            events,
+            connections: 8,
+            was_spliced: false,
+        }
     }
 
     /// Before how many of `sleeps` the worker polls when polling never finds an event.
@@ -96,7 +104,10 @@ mod tests {
     #[test]
     fn events_add_up_until_the_worker_sleeps() {
         let mut spin = Spin::default();
-        assert_eq!((spin.duration(events(2)), spin.duration(events(2))), (Duration::ZERO, SPIN));
+        assert_eq!(
+            (spin.duration(events(2)), spin.duration(events(2))),
+            (Duration::ZERO, SPIN)
+        );
         spin.record_success();
         assert_eq!(spin.duration(events(1)), SPIN);
     }
@@ -104,14 +115,23 @@ mod tests {
     #[test]
     fn many_connections_prevent_busy_polling() {
         let mut spin = Spin::default();
-        let with = |connections| LoopStats { connections, ..events(64) };
-        let durations = (spin.duration(with(MAX_CONNECTIONS)), spin.duration(with(MAX_CONNECTIONS + 1)));
+        let with = |connections| LoopStats {
+            connections,
+            ..events(64)
+        };
+        let durations = (
+            spin.duration(with(MAX_CONNECTIONS)),
+            spin.duration(with(MAX_CONNECTIONS + 1)),
+        );
         assert_eq!(durations, (SPIN, Duration::ZERO));
     }
 
     #[test]
     fn large_transfers_prevent_busy_polling() {
-        let stats = LoopStats { was_spliced: true, ..events(64) };
+        let stats = LoopStats {
+            was_spliced: true,
+            ..events(64)
+        };
         assert_eq!(failed_polls(&mut Spin::default(), 1000, stats), 0);
     }
 

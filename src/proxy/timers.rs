@@ -1,10 +1,11 @@
 //! A timer wheel with one deadline per connection.
 //!
-//! Every byte postpones an idle timeout. The timer is not moved then: it expires early, and the worker sets it again.
-//! A timer expires at most one [`TICK`] late.
+//! Every byte postpones an idle timeout. The timer is not moved then: it expires early, and the
+//! worker sets it again. A timer expires at most one [`TICK`] late.
 //!
-//! Each bucket of the wheel stands for one tick and has a linked list of the slots that expire in it. Setting and
-//! removing a timer therefore takes the same time for ten connections as for a hundred thousand.
+//! Each bucket of the wheel stands for one tick and has a linked list of the slots that expire in
+//! it. Setting and removing a timer therefore takes the same time for ten connections as for a
+//! hundred thousand.
 
 use std::time::Duration;
 
@@ -34,7 +35,11 @@ struct Link {
     tick: u64,
 }
 
-const NO_LINK: Link = Link { previous: NO_SLOT, next: NO_SLOT, tick: NO_TICK };
+const NO_LINK: Link = Link {
+    previous: NO_SLOT,
+    next: NO_SLOT,
+    tick: NO_TICK,
+};
 
 impl Timers {
     pub(super) fn new() -> Self {
@@ -48,10 +53,15 @@ impl Timers {
         }
     }
 
-    /// Sets the timer of `slot`, unless it already expires earlier. A timer beyond the end of the wheel expires there.
+    /// Sets the timer of `slot`, unless it already expires earlier. A timer beyond the end of the
+    /// wheel expires there.
     #[inline]
     pub(super) fn set(&mut self, slot: usize, at: Time) {
-        if self.links.get(slot).is_none_or(|link| link.tick > at.as_nanos() / TICK_NANOSECONDS) {
+        if self
+            .links
+            .get(slot)
+            .is_none_or(|link| link.tick > at.as_nanos() / TICK_NANOSECONDS)
+        {
             self.move_forward(slot, at);
         }
     }
@@ -60,15 +70,21 @@ impl Timers {
         if slot >= self.links.len() {
             self.links.resize(slot + 1, NO_LINK);
         }
-        let tick =
-            at.as_nanos().div_ceil(TICK_NANOSECONDS).clamp(self.past + 1, self.past + BUCKETS as u64 - 1);
+        let tick = at
+            .as_nanos()
+            .div_ceil(TICK_NANOSECONDS)
+            .clamp(self.past + 1, self.past + BUCKETS as u64 - 1);
         if self.links[slot].tick <= tick {
             return;
         }
         self.remove(slot);
         let bucket = bucket(tick);
         let next = std::mem::replace(&mut self.heads[bucket], slot as u32);
-        self.links[slot] = Link { previous: NO_SLOT, next, tick };
+        self.links[slot] = Link {
+            previous: NO_SLOT,
+            next,
+            tick,
+        };
         if let Some(next) = self.links.get_mut(next as usize) {
             next.previous = slot as u32;
         }
@@ -79,11 +95,17 @@ impl Timers {
 
     /// Removes the timer of `slot`, if there is one.
     pub(super) fn remove(&mut self, slot: usize) {
-        let Some(link) = self.links.get_mut(slot) else { return };
+        let Some(link) = self.links.get_mut(slot) else {
+            return;
+        };
         if link.tick == NO_TICK {
             return;
         }
-        let Link { previous, next, tick } = std::mem::replace(link, NO_LINK);
+        let Link {
+            previous,
+            next,
+            tick,
+        } = std::mem::replace(link, NO_LINK);
         if let Some(next) = self.links.get_mut(next as usize) {
             next.previous = previous;
         }
@@ -106,7 +128,9 @@ impl Timers {
     /// When the next timer expires.
     #[inline]
     pub(super) fn next(&self) -> Option<Time> {
-        Some(Time::from_nanos(self.first?.saturating_mul(TICK_NANOSECONDS)))
+        Some(Time::from_nanos(
+            self.first?.saturating_mul(TICK_NANOSECONDS),
+        ))
     }
 
     /// Removes one timer that has expired by `now`, and returns its slot.
@@ -116,8 +140,8 @@ impl Timers {
         let now = now.as_nanos() / TICK_NANOSECONDS;
         match self.first.filter(|tick| *tick <= now) {
             Some(tick) => {
-                // No earlier tick has a timer. After a long pause of the process, one that is set again must not expire at once for
-                // ever.
+                // No earlier tick has a timer. After a long pause of the process, one that is set
+                // again must not expire at once for ever.
                 self.past = tick - 1;
                 let slot = self.heads[bucket(tick)] as usize;
                 self.remove(slot);
@@ -138,11 +162,15 @@ impl Timers {
         }
         let first = self.past + 1;
         let start = bucket(first);
-        // The wheel starts in the middle of a word. The bits before that are the end of the wheel and come last.
+        // The wheel starts in the middle of a word. The bits before that are the end of the wheel
+        // and come last.
         let later = self.occupied[start / 64] & (u64::MAX << (start % 64));
         let (index, word) = if later == 0 {
             let after = start / 64 + 1;
-            let distance = self.occupied_words.rotate_right(after as u32 % 64).trailing_zeros() as usize;
+            let distance = self
+                .occupied_words
+                .rotate_right(after as u32 % 64)
+                .trailing_zeros() as usize;
             let index = (after + distance) % WORDS;
             (index, self.occupied[index])
         } else {

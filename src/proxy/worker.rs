@@ -104,10 +104,21 @@ impl Worker {
     fn add_listener(&mut self, service: ServiceIndex, socket: Socket) -> io::Result<()> {
         let number = self.next_listener;
         let token = EventSource::Listener(number).token();
-        self.poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), token, Interest::READABLE)?;
+        self.poll.registry().register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            token,
+            Interest::READABLE,
+        )?;
         self.next_listener += 1;
-        let port = socket.local_addr()?.as_socket().map(|address| address.port());
-        let udp_port = if socket.r#type()? == Type::DGRAM { port } else { None };
+        let port = socket
+            .local_addr()?
+            .as_socket()
+            .map(|address| address.port());
+        let udp_port = if socket.r#type()? == Type::DGRAM {
+            port
+        } else {
+            None
+        };
         self.listeners.push(Listener {
             number,
             service,
@@ -121,34 +132,53 @@ impl Worker {
         Ok(())
     }
 
-    /// Accepts the clients that wait at the selected listeners, then closes these listeners. Closing a listener resets
-    /// the clients in its queue.
+    /// Accepts the clients that wait at the selected listeners, then closes these listeners.
+    /// Closing a listener resets the clients in its queue.
     fn close_listeners(&mut self, is_selected: impl Fn(&Listener) -> bool) {
-        for listener in self.listeners.iter_mut().filter(|listener| is_selected(listener)) {
-            // A datagram would get no answer here. A new daemon with the same socket reads it instead.
+        for listener in self
+            .listeners
+            .iter_mut()
+            .filter(|listener| is_selected(listener))
+        {
+            // A datagram would get no answer here. A new daemon with the same socket reads it
+            // instead.
             listener.is_ready = listener.udp_port.is_none();
         }
         for _ in 0..FINAL_ACCEPT_ROUNDS {
-            if !self.listeners.iter().any(|listener| is_selected(listener) && self.can_accept(listener)) {
+            if !self
+                .listeners
+                .iter()
+                .any(|listener| is_selected(listener) && self.can_accept(listener))
+            {
                 break;
             }
             self.accept_clients();
         }
-        for listener in self.listeners.extract_if(.., |listener| is_selected(listener)) {
+        for listener in self
+            .listeners
+            .extract_if(.., |listener| is_selected(listener))
+        {
             // Otherwise the events continue while a new daemon has a copy of the socket.
-            let _ = self.poll.registry().deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+            let _ = self
+                .poll
+                .registry()
+                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
         }
         if let Some(sessions) = &mut self.sessions {
             sessions.follow_listeners(&self.listeners, &self.context);
         }
     }
 
-    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners stay open for the backends' answers.
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners
+    /// stay open for the backends' answers.
     fn pass_listeners_on(&mut self) {
         self.close_listeners(|listener| listener.udp_port.is_none());
         for listener in &mut self.listeners {
             listener.is_ready = false;
-            let _ = self.poll.registry().deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+            let _ = self
+                .poll
+                .registry()
+                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
         }
         if let Some(sessions) = &mut self.sessions {
             sessions.finish(self.context.now);
@@ -170,14 +200,16 @@ impl Worker {
             }
             self.context.now = now();
             self.context.shared.loops.add(1);
-            // Without an event the worker has slept for MAX_SLEEP. It then reads the inbox in case a wake-up was lost.
+            // Without an event the worker has slept for MAX_SLEEP. It then reads the inbox in case
+            // a wake-up was lost.
             let mut inbox_changed = events.is_empty();
             for event in &events {
                 match EventSource::of(event.token()) {
                     EventSource::Inbox => inbox_changed = true,
                     EventSource::Listener(number) => {
-                        if let Ok(index) =
-                            self.listeners.binary_search_by_key(&number, |listener| listener.number)
+                        if let Ok(index) = self
+                            .listeners
+                            .binary_search_by_key(&number, |listener| listener.number)
                         {
                             self.listeners[index].is_ready = true;
                             self.has_ready_listener = true;
@@ -190,7 +222,8 @@ impl Worker {
                     }
                     EventSource::Connection { slot, tag } => {
                         let connection = self.connections.get_mut(slot);
-                        if connection.is_some_and(|connection| connection.record_event(tag, event)) {
+                        if connection.is_some_and(|connection| connection.record_event(tag, event))
+                        {
                             self.advance(slot);
                         }
                     }
@@ -199,7 +232,8 @@ impl Worker {
             if inbox_changed {
                 self.read_inbox();
             }
-            // A connection that enters the queue again waits for the next loop, so it can't starve the others.
+            // A connection that enters the queue again waits for the next loop, so it can't starve
+            // the others.
             for _ in 0..self.queue.len() {
                 if let Some(slot) = self.queue.pop_front() {
                     self.advance_queued(slot);
@@ -217,7 +251,8 @@ impl Worker {
                 self.next_permit_check = self.context.now + PERMIT_CHECK_INTERVAL;
                 let pools = Arc::clone(&self.context.pools);
                 self.retry_waiting_clients(|connection| {
-                    connection.is_waiting_for_permit() && pools.has_backend_below_limit(connection.service)
+                    connection.is_waiting_for_permit()
+                        && pools.has_backend_below_limit(connection.service)
                 });
             }
             if self.has_ready_listener {
@@ -272,17 +307,28 @@ impl Worker {
             }
         }
         let now = self.context.now;
-        let mut until = now + if waits_for_permit { PERMIT_CHECK_INTERVAL } else { MAX_SLEEP };
+        let mut until = now
+            + if waits_for_permit {
+                PERMIT_CHECK_INTERVAL
+            } else {
+                MAX_SLEEP
+            };
         let mut limit_to = |at: Option<Time>| until = at.map_or(until, |at| at.min(until));
         limit_to(self.timers.next());
         limit_to(self.accept_paused_until);
         limit_to(self.stop_at);
-        limit_to(self.sessions.as_ref().and_then(|sessions| sessions.next_timeout(&self.context)));
+        limit_to(
+            self.sessions
+                .as_ref()
+                .and_then(|sessions| sessions.next_timeout(&self.context)),
+        );
         until.since(now)
     }
 
     fn can_accept(&self, listener: &Listener) -> bool {
-        let is_paused = self.accept_paused_until.is_some_and(|until| until > self.context.now);
+        let is_paused = self
+            .accept_paused_until
+            .is_some_and(|until| until > self.context.now);
         listener.is_ready && (listener.udp_port.is_some() || !self.is_full(listener) && !is_paused)
     }
 
@@ -299,7 +345,10 @@ impl Worker {
             self.context.out_of_resources = false;
             self.pause_accepting();
         }
-        if self.accept_paused_until.is_some_and(|until| until <= self.context.now) {
+        if self
+            .accept_paused_until
+            .is_some_and(|until| until <= self.context.now)
+        {
             self.accept_paused_until = None;
         }
         self.has_ready_listener = false;
@@ -326,7 +375,9 @@ impl Worker {
                 let is_full = self.is_full(&self.listeners[index]);
                 let was_full = std::mem::replace(&mut self.listeners[index].was_full, is_full);
                 if is_full != was_full {
-                    self.context.counters(self.listeners[index].service).set_full(is_full);
+                    self.context
+                        .counters(self.listeners[index].service)
+                        .set_full(is_full);
                     self.context.shared.accept_pauses.add(is_full.into());
                     if is_full {
                         self.report_full(index);
@@ -342,8 +393,8 @@ impl Worker {
         }
     }
 
-    /// Reports the source of more than half of the connections that fill the worker, or else the service. Large numbers of
-    /// connections are sampled.
+    /// Reports the source of more than half of the connections that fill the worker, or else the
+    /// service. Large numbers of connections are sampled.
     fn report_full(&mut self, index: usize) {
         let listener = &mut self.listeners[index];
         if !listener.full_reports.is_due(self.context.now) {
@@ -352,20 +403,34 @@ impl Worker {
         let service = listener.service;
         let is_worker_full = self.connections.len() >= self.context.config.max_connections;
         let active = self.context.counters(service).active.get() as usize;
-        let count = if is_worker_full { self.connections.len() } else { active };
-        let selected =
-            self.connections.iter().filter(|connection| is_worker_full || connection.service == service);
+        let count = if is_worker_full {
+            self.connections.len()
+        } else {
+            active
+        };
+        let selected = self
+            .connections
+            .iter()
+            .filter(|connection| is_worker_full || connection.service == service);
         let mut sources: HashMap<Source, usize> = HashMap::new();
-        for source in selected.step_by(count.div_ceil(SAMPLED_SOURCES).max(1)).filter_map(Connection::source)
+        for source in selected
+            .step_by(count.div_ceil(SAMPLED_SOURCES).max(1))
+            .filter_map(Connection::source)
         {
             *sources.entry(source).or_default() += 1;
         }
         let sampled: usize = sources.values().sum();
-        // Without a sample the other workers have all connections, and this report would replace theirs.
+        // Without a sample the other workers have all connections, and this report would replace
+        // theirs.
         if sampled > 0 {
-            let main_source =
-                sources.into_iter().find(|(_, count)| 2 * count > sampled).map(|(source, _)| source);
-            self.context.report(ProxyReport::Full { service: self.context.service_id(service), main_source });
+            let main_source = sources
+                .into_iter()
+                .find(|(_, count)| 2 * count > sampled)
+                .map(|(source, _)| source);
+            self.context.report(ProxyReport::Full {
+                service: self.context.service_id(service),
+                main_source,
+            });
         }
     }
 
@@ -374,7 +439,8 @@ impl Worker {
         let listener = &mut self.listeners[index];
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let service = listener.service;
-        // Counted before the accept, because the other workers share the limit. Above it, the client stays in the kernel's queue.
+        // Counted before the accept, because the other workers share the limit. Above it, the
+        // client stays in the kernel's queue.
         if !self.context.add_connection(service) {
             return;
         }
@@ -386,12 +452,15 @@ impl Worker {
             Ok(client) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
-                let connection = Connection::accept(client, has_waited, service, slot, &mut self.context);
+                let connection =
+                    Connection::accept(client, has_waited, service, slot, &mut self.context);
                 self.connections.fill(slot, connection);
                 self.apply(slot, Outcome::Wait);
             }
             Err(Errno::AGAIN) => listener.is_ready = false,
-            Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => self.pause_accepting(),
+            Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
+                self.pause_accepting()
+            }
             // Errors of this one client's connection, which accept(2) passes on.
             Err(
                 Errno::INTR
@@ -430,8 +499,14 @@ impl Worker {
         };
         self.stop_at = inbox.stop_at;
         let (pools, plan) = (inbox.pools.take(), inbox.plan.take());
-        let (opened, closed) = (std::mem::take(&mut inbox.opened), std::mem::take(&mut inbox.closed));
-        let (abandoned, counts) = (std::mem::take(&mut inbox.abandoned), std::mem::take(&mut inbox.counts));
+        let (opened, closed) = (
+            std::mem::take(&mut inbox.opened),
+            std::mem::take(&mut inbox.closed),
+        );
+        let (abandoned, counts) = (
+            std::mem::take(&mut inbox.abandoned),
+            std::mem::take(&mut inbox.counts),
+        );
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
         let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
         let copy_listeners_to = inbox.copy_listeners_to.take();
@@ -439,7 +514,8 @@ impl Worker {
         self.listings.append(&mut inbox.listings);
         drop(inbox);
         if !closed.is_empty() {
-            // Before the new pools apply, so that the last clients of a removed service still get a backend.
+            // Before the new pools apply, so that the last clients of a removed service still get a
+            // backend.
             self.close_listeners(|listener| is_closed(&closed, listener.service, &listener.socket));
         }
         if let Some(pools) = pools {
@@ -472,31 +548,44 @@ impl Worker {
                 });
             }
             self.cut_connections(|connection| {
-                service.is_none_or(|service| service == connection.service) && connection.is_to(&addresses)
+                service.is_none_or(|service| service == connection.service)
+                    && connection.is_to(&addresses)
             });
         }
         for service in cut_services {
             if let Some(sessions) = &mut self.sessions {
-                sessions.end_all(End::Cut, &self.context, |session| session.service == service);
+                sessions.end_all(End::Cut, &self.context, |session| {
+                    session.service == service
+                });
             }
             self.cut_connections(|connection| connection.service == service);
         }
         for (addresses, count) in counts {
-            let connections =
-                self.connections.iter().filter(|connection| connection.is_to(&addresses)).count();
-            let sessions = self.sessions.iter().flat_map(|sessions| sessions.iter()).filter(|session| {
-                session.lacks_answer()
-                    && session.is_recent(self.context.now)
-                    && addresses.contains(&session.client.frontend.ip())
-            });
+            let connections = self
+                .connections
+                .iter()
+                .filter(|connection| connection.is_to(&addresses))
+                .count();
+            let sessions = self
+                .sessions
+                .iter()
+                .flat_map(|sessions| sessions.iter())
+                .filter(|session| {
+                    session.lacks_answer()
+                        && session.is_recent(self.context.now)
+                        && addresses.contains(&session.client.frontend.ip())
+                });
             // Nothing else sets it.
             let _ = count.set((connections + sessions.count()) as u64);
         }
-        self.listings.retain_mut(|listing| listing.advance(&self.connections, &self.context));
+        self.listings
+            .retain_mut(|listing| listing.advance(&self.connections, &self.context));
         if let Some(recipient) = copy_listeners_to {
             // Fails if the recipient has given up.
-            let _ =
-                self.listeners.iter().try_for_each(|listener| recipient.send(listener.socket.try_clone()));
+            let _ = self
+                .listeners
+                .iter()
+                .try_for_each(|listener| recipient.send(listener.socket.try_clone()));
         }
         if pass_listeners_on {
             self.pass_listeners_on();
@@ -536,7 +625,8 @@ impl Worker {
     fn retry_waiting_clients(&mut self, is_selected: impl Fn(&Connection) -> bool) {
         let waiting = (0..self.connections.slots()).filter_map(|slot| {
             let connection = self.connections.get(slot)?;
-            (connection.is_waiting() && is_selected(connection)).then(|| (connection.accepted_at(), slot))
+            (connection.is_waiting() && is_selected(connection))
+                .then(|| (connection.accepted_at(), slot))
         });
         let mut waiting: Vec<(Time, usize)> = waiting.collect();
         waiting.sort_unstable();
@@ -548,9 +638,12 @@ impl Worker {
         }
     }
 
-    /// Acts on the outcome of a connection's turn and makes sure that its timer expires by its deadline.
+    /// Acts on the outcome of a connection's turn and makes sure that its timer expires by its
+    /// deadline.
     fn apply(&mut self, slot: usize, outcome: Outcome) {
-        let Some(connection) = self.connections.get_mut(slot) else { return };
+        let Some(connection) = self.connections.get_mut(slot) else {
+            return;
+        };
         match outcome {
             Outcome::Wait | Outcome::Continue => {
                 if let Some(deadline) = connection.deadline(&self.context) {
@@ -572,7 +665,9 @@ impl Worker {
 
     /// Whether the worker is stopping and has no connections. Cuts them when the time is up.
     fn has_stopped(&mut self) -> bool {
-        let Some(stop_at) = self.stop_at else { return false };
+        let Some(stop_at) = self.stop_at else {
+            return false;
+        };
         if self.context.now >= stop_at {
             self.cut_connections(|_| true);
         }
@@ -585,8 +680,10 @@ impl Worker {
             return;
         }
         for slot in 0..self.connections.slots() {
-            if let Some(connection) =
-                self.connections.get_mut(slot).filter(|connection| connection.is_at(closed, &self.context))
+            if let Some(connection) = self
+                .connections
+                .get_mut(slot)
+                .filter(|connection| connection.is_at(closed, &self.context))
             {
                 let outcome = connection.leave_backend(slot, &mut self.context);
                 self.apply(slot, outcome);
@@ -596,7 +693,11 @@ impl Worker {
 
     fn cut_connections(&mut self, is_selected: impl Fn(&Connection) -> bool) {
         for slot in 0..self.connections.slots() {
-            if self.connections.get_mut(slot).is_some_and(|connection| is_selected(connection)) {
+            if self
+                .connections
+                .get_mut(slot)
+                .is_some_and(|connection| is_selected(connection))
+            {
                 self.context.shared.cut.add(1);
                 self.apply(slot, Outcome::Close(End::Cut));
             }

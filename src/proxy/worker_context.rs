@@ -25,7 +25,8 @@ pub(super) struct WorkerContext {
     pub(super) pools: Arc<PoolTable>,
     /// How often the pools were replaced.
     pub(super) pools_version: u64,
-    /// Clients that wait for a backend try again in this loop: the pools are new, or a backend has accepted a connection.
+    /// Clients that wait for a backend try again in this loop: the pools are new, or a backend has
+    /// accepted a connection.
     pub(super) retry_waiting: bool,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
@@ -34,7 +35,8 @@ pub(super) struct WorkerContext {
     /// Addresses of backends to which a socket can't connect itself. Emptied when the pools change.
     pub(super) remote_addresses: BTreeSet<IpAddr>,
     pub(super) buffers: TransferBuffers,
-    /// This host has run out of file descriptors, memory or ports. The worker then pauses accepting.
+    /// This host has run out of file descriptors, memory or ports. The worker then pauses
+    /// accepting.
     pub(super) out_of_resources: bool,
     next_tag: u32,
     source_limit_reports: ReportLimiter,
@@ -80,7 +82,8 @@ impl WorkerContext {
     }
 
     pub(super) fn set_plan(&mut self, plan: WorkerPlan) {
-        self.connect_times.retain(|id, _| plan.counters.backend(*id).is_some());
+        self.connect_times
+            .retain(|id, _| plan.counters.backend(*id).is_some());
         self.target_counters.clear();
         self.plan = plan;
     }
@@ -93,9 +96,11 @@ impl WorkerContext {
     #[cold]
     pub(super) fn note_client(&self, service: ServiceIndex, client: &std::net::TcpStream) {
         const MOST_NOTED: usize = 64;
-        if let (Ok(source), Ok(frontend), Ok(mut noted)) =
-            (client.peer_addr(), client.local_addr(), self.shared.accepted.try_lock())
-            && noted.len() < MOST_NOTED
+        if let (Ok(source), Ok(frontend), Ok(mut noted)) = (
+            client.peer_addr(),
+            client.local_addr(),
+            self.shared.accepted.try_lock(),
+        ) && noted.len() < MOST_NOTED
         {
             noted.push((self.service_id(service), source.ip(), frontend));
         }
@@ -129,7 +134,8 @@ impl WorkerContext {
         self.plan.services[service.position()].keepalive
     }
 
-    /// Decides whether a new client is served, and counts it for the limits per source. `Ok(None)` if the service has none.
+    /// Decides whether a new client is served, and counts it for the limits per source. `Ok(None)`
+    /// if the service has none.
     pub(super) fn take_permit(
         &mut self,
         service: ServiceIndex,
@@ -145,11 +151,16 @@ impl WorkerContext {
             return Ok(None);
         }
         let limits = self.plan.services[service.position()].source_limits;
-        if let Some(permit) = self.plan.sources[service.position()].take_permit(source, limits, self.now) {
+        if let Some(permit) =
+            self.plan.sources[service.position()].take_permit(source, limits, self.now)
+        {
             return Ok(Some(permit));
         }
         if self.source_limit_reports.is_due(self.now) {
-            self.report(ProxyReport::SourceLimit { service: self.service_id(service), source });
+            self.report(ProxyReport::SourceLimit {
+                service: self.service_id(service),
+                source,
+            });
         }
         Err(Rejection::SourceLimit)
     }
@@ -158,12 +169,17 @@ impl WorkerContext {
     pub(super) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
         let plan = &self.plan.services[service.position()];
         self.limits_sources(service)
-            || [&plan.allow, &plan.deny, &plan.accept_proxy].iter().any(|list| !list.is_empty())
+            || [&plan.allow, &plan.deny, &plan.accept_proxy]
+                .iter()
+                .any(|list| !list.is_empty())
     }
 
     /// Whether connections from this address must begin with a PROXY header.
     pub(super) fn needs_header(&self, service: ServiceIndex, address: IpAddr) -> bool {
-        self.plan.services[service.position()].accept_proxy.iter().any(|network| network.contains(&address))
+        self.plan.services[service.position()]
+            .accept_proxy
+            .iter()
+            .any(|network| network.contains(&address))
     }
 
     pub(super) fn limits_sources(&self, service: ServiceIndex) -> bool {
@@ -188,11 +204,20 @@ impl WorkerContext {
         since: Time,
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> BackendSelection {
-        let address = if self.pools.needs_address(service) { client() } else { None };
+        let address = if self.pools.needs_address(service) {
+            client()
+        } else {
+            None
+        };
         // A client that has to wait takes its turn afterwards.
         let shared = &self.plan.shared[service.position()];
-        let turn = if self.pools.has_targets(service) { shared.take_turn() } else { 0 };
-        let mut selection = BackendSelection::new(service, turn, address.map(|address| address.ip()));
+        let turn = if self.pools.has_targets(service) {
+            shared.take_turn()
+        } else {
+            0
+        };
+        let mut selection =
+            BackendSelection::new(service, turn, address.map(|address| address.ip()));
         if self.now >= since + self.timeouts(service).queue {
             selection.skip_unchecked();
         }
@@ -206,13 +231,19 @@ impl WorkerContext {
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<Box<ConnectionRecord>> {
         let service = self.plan.services[service.position()].logged.as_ref()?;
-        Some(Box::new(ConnectionRecord::new(Arc::clone(service), client())))
+        Some(Box::new(ConnectionRecord::new(
+            Arc::clone(service),
+            client(),
+        )))
     }
 
     /// The open connections of a service, and those of all services.
     pub(super) fn open_connections(&self, service: ServiceIndex) -> (usize, usize) {
         let shared = &self.plan.shared;
-        (shared[service.position()].open(), shared.iter().map(|shared| shared.open()).sum())
+        (
+            shared[service.position()].open(),
+            shared.iter().map(|shared| shared.open()).sum(),
+        )
     }
 
     /// Whether the service has as many connections as it may have, over all workers.
@@ -249,17 +280,36 @@ impl WorkerContext {
     }
 
     /// `None` if the plan does not have this backend any more.
-    pub(super) fn backend_counters(&self, backend: BackendId) -> Option<&Arc<WorkerBackendCounters>> {
+    pub(super) fn backend_counters(
+        &self,
+        backend: BackendId,
+    ) -> Option<&Arc<WorkerBackendCounters>> {
         self.plan.counters.backend(backend)
     }
 
     /// Counts an established connection. `Relay::close` gives the permit back through the result.
-    pub(super) fn count_connection(&mut self, target: &Target, permit: BackendPermit) -> Arc<TargetCounters> {
+    pub(super) fn count_connection(
+        &mut self,
+        target: &Target,
+        permit: BackendPermit,
+    ) -> Arc<TargetCounters> {
         let load = permit.keep();
-        let counters = self.target_counters.entry((target.backend, target.address)).or_insert_with(|| {
-            let backend = self.plan.counters.backend(target.backend).cloned().unwrap_or_default();
-            Arc::new(TargetCounters { id: target.backend, backend, load })
-        });
+        let counters = self
+            .target_counters
+            .entry((target.backend, target.address))
+            .or_insert_with(|| {
+                let backend = self
+                    .plan
+                    .counters
+                    .backend(target.backend)
+                    .cloned()
+                    .unwrap_or_default();
+                Arc::new(TargetCounters {
+                    id: target.backend,
+                    backend,
+                    load,
+                })
+            });
         counters.backend.connections.add(1);
         counters.backend.active.add(1);
         Arc::clone(counters)
@@ -282,13 +332,19 @@ impl WorkerContext {
         target: Target,
         reason: ConnectFailure,
     ) {
-        let Target { backend, address, .. } = target;
+        let Target {
+            backend, address, ..
+        } = target;
         if let Some(counters) = self.backend_counters(backend) {
             counters.count_connect_failure(reason);
         }
         // If clients choose the port, a closed one is no failure of the whole backend.
         if !self.keeps_port(service) {
-            self.report(ProxyReport::ConnectFailed { backend, address, reason });
+            self.report(ProxyReport::ConnectFailed {
+                backend,
+                address,
+                reason,
+            });
         }
     }
 

@@ -19,7 +19,8 @@ const ETHERNET_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// The packet that announces that `ip` is at `mac`. It is a request: Linux ignores a reply within a second of the last change.
+/// The packet that announces that `ip` is at `mac`. It is a request: Linux ignores a reply within a
+/// second of the last change.
 pub fn announcement(ip: Ipv4Addr, mac: Mac) -> [u8; LENGTH] {
     request(ip, ip, mac)
 }
@@ -40,14 +41,16 @@ pub fn request(ip: Ipv4Addr, sender_ip: Ipv4Addr, sender_mac: Mac) -> [u8; LENGT
     packet
 }
 
-/// What a packet shows, and the link-layer address of its sender. `None` if the packet is not ARP for IPv4 over Ethernet.
+/// What a packet shows, and the link-layer address of its sender. `None` if the packet is not ARP
+/// for IPv4 over Ethernet.
 pub fn read(packet: &[u8]) -> Option<(AddressUse, Mac)> {
     let packet: &[u8; LENGTH] = packet.first_chunk()?;
     if packet[..6] != ETHERNET_IPV4 || packet[6] != 0 || !matches!(packet[7], REQUEST | REPLY) {
         return None;
     }
     let mac = Mac(std::array::from_fn(|i| packet[8 + i]));
-    let address = |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
+    let address =
+        |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
     let (sender, target) = (address(14), address(24));
     // A probe gives no sender's address, RFC 5227 section 2.1.1.
     let shown = if sender.is_unspecified() && packet[7] == REQUEST {
@@ -68,8 +71,10 @@ mod tests {
 
     #[test]
     fn an_announcement_is_a_request_with_the_vip_as_sender_and_target() {
-        let expected =
-            [0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 1, 10, 77, 0, 100, 0, 0, 0, 0, 0, 0, 10, 77, 0, 100];
+        let expected = [
+            0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 1, 10, 77, 0, 100, 0, 0, 0, 0, 0, 0, 10, 77, 0,
+            100,
+        ];
         assert_eq!(announcement(VIP, MAC), expected);
     }
 
@@ -87,13 +92,19 @@ mod tests {
     #[test]
     fn a_probe_has_no_sender_s_address() {
         assert_eq!(probe(VIP, MAC)[14..18], [0; 4]);
-        assert_eq!(read(&probe(VIP, MAC)), Some((AddressUse::Probed(VIP.into()), MAC)));
+        assert_eq!(
+            read(&probe(VIP, MAC)),
+            Some((AddressUse::Probed(VIP.into()), MAC))
+        );
     }
 
     #[test]
     fn other_packets_claim_nothing() {
         let packet = announcement(VIP, MAC);
-        assert!((0..LENGTH).all(|length| read(&packet[..length]).is_none()), "incomplete packets");
+        assert!(
+            (0..LENGTH).all(|length| read(&packet[..length]).is_none()),
+            "incomplete packets"
+        );
         for at in 0..8 {
             let mut changed = packet;
             changed[at] ^= 0x10;

@@ -47,14 +47,16 @@ pub mod tunnel {
 pub mod path_check {
     /// The TTL or hop limit of a check's TCP packets. Operating systems begin with 64, 128 or 255.
     ///
-    /// On a node that has the VIP itself, the ring's rules send such a packet along the default route.
+    /// On a node that has the VIP itself, the ring's rules send such a packet along the default
+    /// route.
     pub const HOP_LIMIT: u8 = 223;
 
     /// The hop limit of a packet that these rules send to the next node of the ring.
     pub const HOP_LIMIT_TO_NEXT: u8 = 224;
 
-    /// The source ports of checks that need one. A forwarded connection keeps its client's port, and clients use higher ones. So a check
-    /// doesn't take the port of a connection whose entry `conntrack -F` has removed.
+    /// The source ports of checks that need one. A forwarded connection keeps its client's port,
+    /// and clients use higher ones. So a check doesn't take the port of a connection whose entry
+    /// `conntrack -F` has removed.
     pub const PORTS: std::ops::RangeInclusive<u16> = 24_576..=28_671;
 
     /// A check's datagram to a UDP service.
@@ -67,7 +69,8 @@ pub mod path_check {
 /// Random bytes from the kernel, for incarnations and cookies.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    let length = getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
+    let length =
+        getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
     debug_assert_eq!(length, N);
     bytes
 }
@@ -90,7 +93,9 @@ pub fn to_ipv6(address: IpAddr) -> Ipv6Addr {
 
 /// The Internet checksum (RFC 1071) of at most 64 KiB.
 fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
+    let words = bytes
+        .chunks(2)
+        .map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
     let sum: u32 = words.sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     !((folded & 0xffff) + (folded >> 16)) as u16

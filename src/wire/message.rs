@@ -4,8 +4,9 @@
 //!  | version 1 | kind 1 | fields of this kind … |
 //! ```
 //!
-//! Numbers are big-endian. A duration is a number of microseconds in four bytes. A text has its length in one byte in front, a
-//! list the number of its items in two. Bytes after the last known field are ignored, so that a newer version can add fields.
+//! Numbers are big-endian. A duration is a number of microseconds in four bytes. A text has its
+//! length in one byte in front, a list the number of its items in two. Bytes after the last known
+//! field are ignored, so that a newer version can add fields.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,9 +17,9 @@ use strum::VariantArray;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
-    Objection, PathFailure, PortId, Reason, RequestedVip, Resignation, Verdict, VipAdvertisement, VipId,
-    VipState, VoteRequest,
+    Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId,
+    Message, Objection, PathFailure, PortId, Reason, RequestedVip, Resignation, Verdict,
+    VipAdvertisement, VipId, VipState, VoteRequest,
 };
 
 const VERSION: u8 = 4;
@@ -72,20 +73,25 @@ pub fn encode(message: &Message) -> Vec<u8> {
                 out.extend(requested.vip.0.to_be_bytes());
                 out.extend(requested.term.to_be_bytes());
             });
-            put_list(&mut out, &request.unused, |out, vip| out.extend(vip.0.to_be_bytes()));
+            put_list(&mut out, &request.unused, |out, vip| {
+                out.extend(vip.0.to_be_bytes())
+            });
         }
         Message::Grant(grant) => {
             out.push(GRANT);
             out.extend(grant.requested_at.to_be_bytes());
             put_duration(&mut out, grant.valid_for);
             out.extend(grant.expected_nodes.to_be_bytes());
-            put_list(&mut out, &grant.vips, |out, vip| out.extend(vip.0.to_be_bytes()));
+            put_list(&mut out, &grant.vips, |out, vip| {
+                out.extend(vip.0.to_be_bytes())
+            });
         }
     }
     out
 }
 
-/// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short, or has a field out of its range.
+/// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short,
+/// or has a field out of its range.
 pub fn decode(body: &[u8]) -> Result<Message, Reject> {
     let mut input = Input(body);
     if input.u8()? != VERSION {
@@ -97,13 +103,23 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
         RESIGNATION => {
             let (id, vip, term) = (input.u32()?, VipId(input.u64()?), input.u32()?);
             let (has_successor, successor) = (input.bool()?, MemberId(input.u64()?));
-            Message::Resignation(Resignation { id, vip, term, successor: has_successor.then_some(successor) })
+            Message::Resignation(Resignation {
+                id,
+                vip,
+                term,
+                successor: has_successor.then_some(successor),
+            })
         }
         ACKNOWLEDGEMENT => Message::Acknowledgement(input.u32()?),
         VOTE_REQUEST => Message::VoteRequest(VoteRequest {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
-            vips: input.list(|input| Ok(RequestedVip { vip: VipId(input.u64()?), term: input.u32()? }))?,
+            vips: input.list(|input| {
+                Ok(RequestedVip {
+                    vip: VipId(input.u64()?),
+                    term: input.u32()?,
+                })
+            })?,
             unused: input.list(|input| Ok(VipId(input.u64()?)))?,
         }),
         GRANT => Message::Grant(Grant {
@@ -118,7 +134,12 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
 
 fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
     out.extend(advertisement.sequence.to_be_bytes());
-    out.extend(advertisement.broadcast_sequence.unwrap_or(NO_BROADCAST).to_be_bytes());
+    out.extend(
+        advertisement
+            .broadcast_sequence
+            .unwrap_or(NO_BROADCAST)
+            .to_be_bytes(),
+    );
     put_text(out, &advertisement.name);
     put_text(out, &advertisement.version);
     out.extend(advertisement.config);
@@ -135,9 +156,20 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
         put_address(out, seen.address);
         put_duration(out, seen.age);
     });
-    let Advertisement { abilities, findings, .. } = advertisement;
+    let Advertisement {
+        abilities,
+        findings,
+        ..
+    } = advertisement;
     out.push(abilities.default_routes);
-    out.extend([abilities.has_bgp_session, abilities.awaits_check, abilities.is_busy].map(u8::from));
+    out.extend(
+        [
+            abilities.has_bgp_session,
+            abilities.awaits_check,
+            abilities.is_busy,
+        ]
+        .map(u8::from),
+    );
     put_ports(out, abilities.closed_ports.as_ref());
     put_ports(out, Some(&abilities.served_ports));
     put_list(out, &findings.closed_ports, |out, (member, ports)| {
@@ -153,9 +185,13 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
 /// Writes whether the ports are known, and their list.
 fn put_ports(out: &mut Vec<u8>, ports: Option<&BTreeSet<PortId>>) {
     out.push(ports.is_some().into());
-    put_list(out, &ports.into_iter().flatten().collect::<Vec<_>>(), |out, port| {
-        out.extend(port.0.to_be_bytes());
-    });
+    put_list(
+        out,
+        &ports.into_iter().flatten().collect::<Vec<_>>(),
+        |out, port| {
+            out.extend(port.0.to_be_bytes());
+        },
+    );
 }
 
 fn take_ports(input: &mut Input<'_>) -> Result<Option<BTreeSet<PortId>>, Reject> {
@@ -179,7 +215,11 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
         usable_services: input.u16()?,
         vips: input.list(take_vip)?,
         last_seen: input.list(|input| {
-            Ok(LastSeen { member: MemberId(input.u64()?), address: input.address()?, age: input.duration()? })
+            Ok(LastSeen {
+                member: MemberId(input.u64()?),
+                address: input.address()?,
+                age: input.duration()?,
+            })
         })?,
         abilities: Abilities {
             default_routes: input.u8()?,
@@ -191,11 +231,16 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
         },
         findings: Findings {
             closed_ports: input.list(|input| Ok((MemberId(input.u64()?), take_ports(input)?)))?,
-            failed_checks: input.list(|input| Ok((MemberId(input.u64()?), PortId(input.u32()?))))?,
+            failed_checks: input
+                .list(|input| Ok((MemberId(input.u64()?), PortId(input.u32()?))))?,
         },
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
-    if is_valid { Ok(advertisement) } else { Err(Reject::Malformed) }
+    if is_valid {
+        Ok(advertisement)
+    } else {
+        Err(Reject::Malformed)
+    }
 }
 
 fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
@@ -214,7 +259,12 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
         vip.pinned,
         vip.neighbour.is_some(),
     ];
-    out.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
+    out.push(
+        flags
+            .iter()
+            .rev()
+            .fold(0, |byte, flag| byte << 1 | u8::from(*flag)),
+    );
     out.extend(vip.term.to_be_bytes());
     out.extend(vip.mac.0);
     if vip.position > 0 {
@@ -233,13 +283,23 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
         put_address(out, address);
     }
     out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
-    // One bit for the ring, two each for the path checks and for their failure, and one each for the share, the start and the comparison.
+    // One bit for the ring, two each for the path checks and for their failure, and one each for
+    // the share, the start and the comparison.
     let failure = vip.path_failure.map_or(0, |failure| failure as u8 + 1);
-    let last_bits = u8::from(vip.serves) << 5 | u8::from(vip.starting) << 6 | u8::from(vip.is_worse) << 7;
+    let last_bits =
+        u8::from(vip.serves) << 5 | u8::from(vip.starting) << 6 | u8::from(vip.is_worse) << 7;
     out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | last_bits);
-    out.push(vip.reaches_gateway.map_or(0, |answers| u8::from(answers) + 1));
+    out.push(
+        vip.reaches_gateway
+            .map_or(0, |answers| u8::from(answers) + 1),
+    );
     out.push(vip.restraint.map_or(0, |reason| reason as u8 + 1));
-    if let Some(Objection { candidate, reason, seconds }) = vip.objection {
+    if let Some(Objection {
+        candidate,
+        reason,
+        seconds,
+    }) = vip.objection
+    {
         out.extend(candidate.0.to_be_bytes());
         out.push(reason as u8);
         out.extend(seconds.to_be_bytes());
@@ -248,31 +308,60 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
 
 fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
     let vip = VipId(input.u64()?);
-    let state = *VipState::VARIANTS.get(usize::from(input.u8()?)).ok_or(Reject::Malformed)?;
+    let state = *VipState::VARIANTS
+        .get(usize::from(input.u8()?))
+        .ok_or(Reject::Malformed)?;
     let effective_priority = input.u8()?;
     if effective_priority == 0 {
         return Err(Reject::Malformed);
     }
     let flags = input.u8()?;
-    let [has_position, is_held, claims, has_objection, has_holder, address_answered, pinned, has_neighbour] =
-        [0, 1, 2, 3, 4, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
+    let [
+        has_position,
+        is_held,
+        claims,
+        has_objection,
+        has_holder,
+        address_answered,
+        pinned,
+        has_neighbour,
+    ] = [0, 1, 2, 3, 4, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
     let (term, mac) = (input.u32()?, Mac(input.bytes()?));
     let position = if has_position { input.u16()? } else { 0 };
     let held_for = Duration::from_millis(100) * if is_held { input.u32()? } else { 0 };
-    let reported_holder =
-        if has_holder { Some(Holder { member: MemberId(input.u64()?), term: input.u32()? }) } else { None };
+    let reported_holder = if has_holder {
+        Some(Holder {
+            member: MemberId(input.u64()?),
+            term: input.u32()?,
+        })
+    } else {
+        None
+    };
     let reached_backends = input.u16()?;
     let backends_reached_ago = Some(input.duration()?).filter(|age| *age < NEVER);
-    let neighbour = if has_neighbour { Some(input.address()?) } else { None };
+    let neighbour = if has_neighbour {
+        Some(input.address()?)
+    } else {
+        None
+    };
     let obstacle = match input.u8()? {
         0 => None,
         // A newer version may have more causes.
-        number => Some(Cause::VARIANTS.get(usize::from(number) - 1).copied().unwrap_or(Cause::Ineligible)),
+        number => Some(
+            Cause::VARIANTS
+                .get(usize::from(number) - 1)
+                .copied()
+                .unwrap_or(Cause::Ineligible),
+        ),
     };
     let more = input.u8()?;
     let (in_ring, path, serves) = (more & 1 == 1, verdict(more >> 1 & 3), more >> 5 & 1 == 1);
-    let path_failure =
-        [None, Some(PathFailure::Unresolved), Some(PathFailure::Avoided), None][usize::from(more >> 3 & 3)];
+    let path_failure = [
+        None,
+        Some(PathFailure::Unresolved),
+        Some(PathFailure::Avoided),
+        None,
+    ][usize::from(more >> 3 & 3)];
     let reaches_gateway = input.u8()?.checked_sub(1).map(|answers| answers > 0);
     let restraint = input.u8()?.checked_sub(1).map(reason);
     let objection = if has_objection {
@@ -314,11 +403,17 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
 
 /// A newer version may have more reasons.
 fn reason(number: u8) -> Reason {
-    Reason::VARIANTS.get(usize::from(number)).copied().unwrap_or(Reason::Pending)
+    Reason::VARIANTS
+        .get(usize::from(number))
+        .copied()
+        .unwrap_or(Reason::Pending)
 }
 
 fn verdict(number: u8) -> Verdict {
-    Verdict::VARIANTS.get(usize::from(number)).copied().unwrap_or_default()
+    Verdict::VARIANTS
+        .get(usize::from(number))
+        .copied()
+        .unwrap_or_default()
 }
 
 /// Writes the length of an address, which is 4 or 16, and its bytes.
@@ -346,7 +441,11 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 }
 
 fn put_duration(out: &mut Vec<u8>, duration: Duration) {
-    out.extend(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX).to_be_bytes());
+    out.extend(
+        u32::try_from(duration.as_micros())
+            .unwrap_or(u32::MAX)
+            .to_be_bytes(),
+    );
 }
 
 /// The bytes that are not decoded yet.
@@ -388,7 +487,8 @@ impl Input<'_> {
     }
 
     fn duration(&mut self) -> Result<Duration, Reject> {
-        self.u32().map(|microseconds| Duration::from_micros(microseconds.into()))
+        self.u32()
+            .map(|microseconds| Duration::from_micros(microseconds.into()))
     }
 
     fn text(&mut self) -> Result<String, Reject> {
@@ -397,10 +497,17 @@ impl Input<'_> {
         self.0 = rest;
         let text = std::str::from_utf8(text).map_err(|_| Reject::Malformed)?;
         let is_valid = length <= MAX_TEXT && !text.chars().any(char::is_control);
-        if is_valid { Ok(text.into()) } else { Err(Reject::Malformed) }
+        if is_valid {
+            Ok(text.into())
+        } else {
+            Err(Reject::Malformed)
+        }
     }
 
-    fn list<T>(&mut self, take_item: impl Fn(&mut Self) -> Result<T, Reject>) -> Result<Vec<T>, Reject> {
+    fn list<T>(
+        &mut self,
+        take_item: impl Fn(&mut Self) -> Result<T, Reject>,
+    ) -> Result<Vec<T>, Reject> {
         let count = usize::from(self.u16()?);
         if count > MAX_ITEMS {
             return Err(Reject::Malformed);
@@ -451,7 +558,10 @@ mod tests {
                 held_for: Duration::from_millis(12_300),
                 claims: true,
                 pinned: true,
-                reported_holder: Some(Holder { member: MemberId(3), term: 3 }),
+                reported_holder: Some(Holder {
+                    member: MemberId(3),
+                    term: 3,
+                }),
                 address_answered: true,
                 starting: false,
                 is_worse: true,
@@ -484,7 +594,10 @@ mod tests {
         Message::VoteRequest(VoteRequest {
             requested_at: 1 << 40,
             valid_for: Duration::from_millis(500),
-            vips: vec![RequestedVip { vip: VipId(2), term: 3 }],
+            vips: vec![RequestedVip {
+                vip: VipId(2),
+                term: 3,
+            }],
             unused: vec![VipId(4)],
         })
     }
@@ -518,8 +631,18 @@ mod tests {
                 ..advertisement()
             }),
             Message::Query,
-            Message::Resignation(Resignation { id: 1, vip: VipId(2), term: 3, successor: Some(MemberId(0)) }),
-            Message::Resignation(Resignation { id: u32::MAX, vip: VipId(2), term: 3, successor: None }),
+            Message::Resignation(Resignation {
+                id: 1,
+                vip: VipId(2),
+                term: 3,
+                successor: Some(MemberId(0)),
+            }),
+            Message::Resignation(Resignation {
+                id: u32::MAX,
+                vip: VipId(2),
+                term: 3,
+                successor: None,
+            }),
             Message::Acknowledgement(77),
             request(),
             Message::Grant(Grant {
@@ -549,13 +672,24 @@ mod tests {
     /// That version reads a message of this one if the new bytes only follow the old ones.
     #[test]
     fn the_messages_of_version_0_2_0_are_read_and_written() {
-        let hex = |message: &Message| encode(message).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = |message: &Message| {
+            encode(message)
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect()
+        };
         let present: Vec<String> = examples().iter().map(hex).collect();
         let stored = include_str!("../../tests/versions/0.3.0/messages.txt");
         assert!(!stored.is_empty() && stored.lines().count() <= present.len());
         for ((old, new), message) in stored.lines().zip(&present).zip(examples()) {
-            assert!(new.starts_with(old), "the present messages are:\n{}", present.join("\n"));
-            let bytes = (0..old.len()).step_by(2).map(|at| u8::from_str_radix(&old[at..at + 2], 16).unwrap());
+            assert!(
+                new.starts_with(old),
+                "the present messages are:\n{}",
+                present.join("\n")
+            );
+            let bytes = (0..old.len())
+                .step_by(2)
+                .map(|at| u8::from_str_radix(&old[at..at + 2], 16).unwrap());
             assert_eq!(decode(&bytes.collect::<Vec<u8>>()), Ok(message));
         }
     }
@@ -565,7 +699,11 @@ mod tests {
         for message in [Message::Advertisement(advertisement()), request()] {
             let bytes = encode(&message);
             for length in 0..bytes.len() {
-                assert_eq!(decode(&bytes[..length]), Err(Reject::Malformed), "{length} bytes");
+                assert_eq!(
+                    decode(&bytes[..length]),
+                    Err(Reject::Malformed),
+                    "{length} bytes"
+                );
             }
         }
     }
@@ -600,9 +738,18 @@ mod tests {
     fn priority_0_and_an_interval_of_0_are_refused() {
         let mut none = advertisement();
         none.vips[0].effective_priority = 0;
-        assert_eq!(decode(&encode(&Message::Advertisement(none))), Err(Reject::Malformed));
-        let zero = Advertisement { interval: Duration::ZERO, ..advertisement() };
-        assert_eq!(decode(&encode(&Message::Advertisement(zero))), Err(Reject::Malformed));
+        assert_eq!(
+            decode(&encode(&Message::Advertisement(none))),
+            Err(Reject::Malformed)
+        );
+        let zero = Advertisement {
+            interval: Duration::ZERO,
+            ..advertisement()
+        };
+        assert_eq!(
+            decode(&encode(&Message::Advertisement(zero))),
+            Err(Reject::Malformed)
+        );
     }
 
     proptest! {

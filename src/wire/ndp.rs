@@ -1,4 +1,5 @@
-//! Neighbour discovery for IPv6 over Ethernet: neighbour solicitations and advertisements, RFC 4861 sections 4.3 and 4.4.
+//! Neighbour discovery for IPv6 over Ethernet: neighbour solicitations and advertisements, RFC 4861
+//! sections 4.3 and 4.4.
 //!
 //! The packet without the Ethernet header, with the offsets in bytes:
 //!
@@ -20,7 +21,8 @@ const IP_HEADER: usize = 40;
 /// The length of the ICMP message without options.
 const MESSAGE: usize = 24;
 const ICMPV6: u8 = 58;
-/// Routers lower it. So a packet with this value comes from the local network, RFC 4861 section 7.1.
+/// Routers lower it. So a packet with this value comes from the local network, RFC 4861 section
+/// 7.1.
 const HOP_LIMIT: u8 = 255;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -31,11 +33,17 @@ const TARGET_LINK_ADDRESS: u8 = 2;
 
 /// The advertisement that tells all nodes that `ip` is at `mac`.
 pub fn announcement(ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
-    encode(ip, ALL_NODES, [ADVERTISEMENT, OVERRIDE], ip, Some((TARGET_LINK_ADDRESS, mac)))
+    encode(
+        ip,
+        ALL_NODES,
+        [ADVERTISEMENT, OVERRIDE],
+        ip,
+        Some((TARGET_LINK_ADDRESS, mac)),
+    )
 }
 
-/// The solicitation that checks whether a machine has the address `ip`, before this one uses it: RFC 4862 section 5.4.2. The
-/// reply goes to all nodes.
+/// The solicitation that checks whether a machine has the address `ip`, before this one uses it:
+/// RFC 4862 section 5.4.2. The reply goes to all nodes.
 pub fn probe(ip: Ipv6Addr) -> Vec<u8> {
     solicitation(ip, Ipv6Addr::UNSPECIFIED, Mac::default())
 }
@@ -49,7 +57,13 @@ pub fn solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u
 
 /// The solicitation for `ip` that goes to this address itself, as in RFC 4861 section 7.3.3.
 pub fn unicast_solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u8> {
-    encode(sender_ip, ip, [SOLICITATION, 0], ip, Some((SOURCE_LINK_ADDRESS, sender_mac)))
+    encode(
+        sender_ip,
+        ip,
+        [SOLICITATION, 0],
+        ip,
+        Some((SOURCE_LINK_ADDRESS, sender_mac)),
+    )
 }
 
 /// The link-layer destination of a solicitation for `ip`, RFC 2464 section 7.
@@ -58,10 +72,20 @@ pub fn solicited_node_mac(ip: Ipv6Addr) -> Mac {
     Mac([0x33, 0x33, 0xff, a, b, c])
 }
 
-/// The multicast address on which the machine with the address `ip` receives solicitations, RFC 4291 section 2.7.1.
+/// The multicast address on which the machine with the address `ip` receives solicitations, RFC
+/// 4291 section 2.7.1.
 pub fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = ip.octets();
-    Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
+    Ipv6Addr::new(
+        0xff02,
+        0,
+        0,
+        0,
+        0,
+        1,
+        0xff00 | u16::from(a),
+        u16::from_be_bytes([b, c]),
+    )
 }
 
 fn encode(
@@ -86,10 +110,11 @@ fn encode(
     packet
 }
 
-/// What a packet from the machine `sender` shows, and the link-layer address of the machine that has the address or checks it:
-/// all zero if an advertisement has none.
+/// What a packet from the machine `sender` shows, and the link-layer address of the machine that
+/// has the address or checks it: all zero if an advertisement has none.
 ///
-/// `None` if the packet is neither an advertisement nor a probe, or fails the checks of RFC 4861 section 7.1.
+/// `None` if the packet is neither an advertisement nor a probe, or fails the checks of RFC 4861
+/// section 7.1.
 pub fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
     let (header, rest) = packet.split_first_chunk::<IP_HEADER>()?;
     if header[0] >> 4 != 6 || header[6] != ICMPV6 || header[7] != HOP_LIMIT {
@@ -97,15 +122,27 @@ pub fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
     }
     let message = rest.get(..usize::from(u16::from_be_bytes([header[4], header[5]])))?;
     let (fields, options) = message.split_first_chunk::<MESSAGE>()?;
-    let address = |bytes: &[u8]| bytes.first_chunk::<16>().map(|octets| Ipv6Addr::from(*octets));
-    let (source, destination, target) =
-        (address(&header[8..])?, address(&header[24..])?, address(&fields[8..])?);
+    let address = |bytes: &[u8]| {
+        bytes
+            .first_chunk::<16>()
+            .map(|octets| Ipv6Addr::from(*octets))
+    };
+    let (source, destination, target) = (
+        address(&header[8..])?,
+        address(&header[24..])?,
+        address(&fields[8..])?,
+    );
     if fields[1] != 0 || target.is_multicast() || checksum(source, destination, message) != 0 {
         return None;
     }
     match fields[0] {
-        ADVERTISEMENT => Some((AddressUse::Claimed(target.into()), target_link_address(options)?)),
-        SOLICITATION if source.is_unspecified() => Some((AddressUse::Probed(target.into()), sender)),
+        ADVERTISEMENT => Some((
+            AddressUse::Claimed(target.into()),
+            target_link_address(options)?,
+        )),
+        SOLICITATION if source.is_unspecified() => {
+            Some((AddressUse::Probed(target.into()), sender))
+        }
         _ => None,
     }
 }
@@ -126,7 +163,8 @@ fn target_link_address(mut options: &[u8]) -> Option<Mac> {
     options.is_empty().then_some(found.unwrap_or_default())
 }
 
-/// The checksum of an `ICMPv6` message, RFC 4443 section 2.3. It is 0 for a message that contains its own valid checksum.
+/// The checksum of an `ICMPv6` message, RFC 4443 section 2.3. It is 0 for a message that contains
+/// its own valid checksum.
 fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let mut bytes = Vec::with_capacity(IP_HEADER + message.len());
     bytes.extend(source.octets());
@@ -162,11 +200,24 @@ mod tests {
     #[test]
     fn a_probe_goes_to_the_multicast_group_of_its_target_and_gives_no_address_of_its_sender() {
         let packet = probe(VIP);
-        assert_eq!(packet.len(), 64, "it has no option with the link-layer address");
+        assert_eq!(
+            packet.len(),
+            64,
+            "it has no option with the link-layer address"
+        );
         assert_eq!(packet[8..24], [0; 16]);
-        assert_eq!(packet[24..40], "ff02::1:ff34:5669".parse::<Ipv6Addr>().unwrap().octets());
-        assert_eq!(solicited_node_mac(VIP), Mac([0x33, 0x33, 0xff, 0x34, 0x56, 0x69]));
-        assert_eq!(checksum(Ipv6Addr::UNSPECIFIED, solicited_node(VIP), &packet[40..]), 0);
+        assert_eq!(
+            packet[24..40],
+            "ff02::1:ff34:5669".parse::<Ipv6Addr>().unwrap().octets()
+        );
+        assert_eq!(
+            solicited_node_mac(VIP),
+            Mac([0x33, 0x33, 0xff, 0x34, 0x56, 0x69])
+        );
+        assert_eq!(
+            checksum(Ipv6Addr::UNSPECIFIED, solicited_node(VIP), &packet[40..]),
+            0
+        );
     }
 
     #[test]
@@ -175,10 +226,17 @@ mod tests {
         assert_eq!(read(&announcement(VIP, MAC), SENDER), claims(MAC));
         let without_mac = encode(VIP, ALL_NODES, [ADVERTISEMENT, 0], VIP, None);
         assert_eq!(read(&without_mac, SENDER), claims(Mac::default()));
-        assert_eq!(read(&probe(VIP), SENDER), Some((AddressUse::Probed(VIP.into()), SENDER)));
+        assert_eq!(
+            read(&probe(VIP), SENDER),
+            Some((AddressUse::Probed(VIP.into()), SENDER))
+        );
         let question = solicitation(VIP, OWN, MAC);
         assert_eq!(question[64..], [1, 1, 2, 0, 0, 0, 0, 1]);
-        assert_eq!(read(&question, SENDER), None, "a machine that has an address wants to reach the target");
+        assert_eq!(
+            read(&question, SENDER),
+            None,
+            "a machine that has an address wants to reach the target"
+        );
     }
 
     #[test]
@@ -195,7 +253,10 @@ mod tests {
             );
         }
         assert!((0..packet.len()).all(|length| read(&packet[..length], SENDER).is_none()));
-        assert!(read(&[&packet[..], &[0; 6]].concat(), SENDER).is_some(), "padding is ignored");
+        assert!(
+            read(&[&packet[..], &[0; 6]].concat(), SENDER).is_some(),
+            "padding is ignored"
+        );
     }
 
     proptest! {

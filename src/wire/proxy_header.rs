@@ -1,5 +1,5 @@
-//! The PROXY protocol: a header in front of a connection, by which a backend learns the client's address. Its description is
-//! `doc/proxy-protocol.txt` of haproxy.
+//! The PROXY protocol: a header in front of a connection, by which a backend learns the client's
+//! address. Its description is `doc/proxy-protocol.txt` of haproxy.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,12 +19,20 @@ const AUTHORITY: u8 = 0x02;
 const CHECKSUM: u8 = 0x03;
 const UNIQUE_ID: u8 = 0x05;
 
-/// The text header of version 1 for a connection from `client` to `target`. `None`: the connection is no client's.
+/// The text header of version 1 for a connection from `client` to `target`. `None`: the connection
+/// is no client's.
 pub fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
-    let Some((client, target)) = addresses else { return b"PROXY UNKNOWN\r\n".to_vec() };
+    let Some((client, target)) = addresses else {
+        return b"PROXY UNKNOWN\r\n".to_vec();
+    };
     let family = if client.is_ipv4() { "TCP4" } else { "TCP6" };
-    let text =
-        format!("PROXY {family} {} {} {} {}\r\n", client.ip(), target.ip(), client.port(), target.port());
+    let text = format!(
+        "PROXY {family} {} {} {} {}\r\n",
+        client.ip(),
+        target.ip(),
+        client.port(),
+        target.port()
+    );
     text.into_bytes()
 }
 
@@ -36,7 +44,11 @@ pub fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
         return header;
     };
     // The IP version in the upper bits, TCP in the lower ones, and the length of what follows.
-    header.extend(if client.is_ipv4() { [PROXY, 0x11, 0, 12] } else { [PROXY, 0x21, 0, 36] });
+    header.extend(if client.is_ipv4() {
+        [PROXY, 0x11, 0, 12]
+    } else {
+        [PROXY, 0x21, 0, 36]
+    });
     header.extend(super::octets(client.ip()));
     header.extend(super::octets(target.ip()));
     header.extend(client.port().to_be_bytes());
@@ -47,7 +59,8 @@ pub fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
 /// What the first bytes of a connection are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Header {
-    /// A header of `length` bytes. It has no addresses of client and target if the connection is no TCP client's.
+    /// A header of `length` bytes. It has no addresses of client and target if the connection is no
+    /// TCP client's.
     Complete {
         /// The size of the header in bytes.
         length: usize,
@@ -62,7 +75,12 @@ pub enum Header {
 
 /// Reads a header of either version. Data may follow it.
 pub fn read(bytes: &[u8]) -> Header {
-    let begins_like = |start: &[u8]| bytes.iter().zip(start).all(|(byte, expected)| byte == expected);
+    let begins_like = |start: &[u8]| {
+        bytes
+            .iter()
+            .zip(start)
+            .all(|(byte, expected)| byte == expected)
+    };
     let header = if begins_like(b"PROXY ") {
         read_version_1(bytes)
     } else if begins_like(&SIGNATURE) {
@@ -74,33 +92,52 @@ pub fn read(bytes: &[u8]) -> Header {
 }
 
 fn read_version_1(bytes: &[u8]) -> Option<Header> {
-    let Some(end) = bytes.iter().take(LONGEST_LINE).position(|byte| *byte == b'\n') else {
+    let Some(end) = bytes
+        .iter()
+        .take(LONGEST_LINE)
+        .position(|byte| *byte == b'\n')
+    else {
         return (bytes.len() < LONGEST_LINE).then_some(Header::Incomplete);
     };
     let line = str::from_utf8(&bytes[..end]).ok()?.strip_suffix('\r')?;
     let addresses = match line.split(' ').collect::<Vec<_>>()[..] {
         [_, "UNKNOWN", ..] => None,
-        [_, family @ ("TCP4" | "TCP6"), client, target, client_port, target_port] => {
+        [
+            _,
+            family @ ("TCP4" | "TCP6"),
+            client,
+            target,
+            client_port,
+            target_port,
+        ] => {
             let address = |ip: &str, port: &str| {
                 let address = SocketAddr::new(ip.parse().ok()?, port.parse().ok()?);
-                (address.is_ipv4() == (family == "TCP4") && !port.starts_with('+')).then_some(address)
+                (address.is_ipv4() == (family == "TCP4") && !port.starts_with('+'))
+                    .then_some(address)
             };
             Some((address(client, client_port)?, address(target, target_port)?))
         }
         _ => return None,
     };
-    Some(Header::Complete { length: end + 1, addresses })
+    Some(Header::Complete {
+        length: end + 1,
+        addresses,
+    })
 }
 
 fn read_version_2(bytes: &[u8]) -> Option<Header> {
-    let Some((start @ &[.., command, family, high, low], _)) = bytes.split_first_chunk::<FIXED_PART>() else {
+    let Some((start @ &[.., command, family, high, low], _)) =
+        bytes.split_first_chunk::<FIXED_PART>()
+    else {
         return Some(Header::Incomplete);
     };
     let length = start.len() + usize::from(u16::from_be_bytes([high, low]));
     if length > LONGEST || !matches!(command, LOCAL | PROXY) {
         return None;
     }
-    let Some(header) = bytes.get(..length) else { return Some(Header::Incomplete) };
+    let Some(header) = bytes.get(..length) else {
+        return Some(Header::Incomplete);
+    };
     let addresses = match (command, family) {
         (PROXY, 0x11) => Some(read_addresses::<4>(header)?),
         (PROXY, 0x21) => Some(read_addresses::<16>(header)?),
@@ -122,10 +159,14 @@ where
     let (target_port, fields) = rest.split_first_chunk()?;
     check_fields(header, fields)?;
     let address = |ip: [u8; LENGTH], port| SocketAddr::new(ip.into(), u16::from_be_bytes(port));
-    Some((address(*client, *client_port), address(*target, *target_port)))
+    Some((
+        address(*client, *client_port),
+        address(*target, *target_port),
+    ))
 }
 
-/// Checks the `fields` (TLVs) with which `header` ends: their lengths, and the checksum if there is one.
+/// Checks the `fields` (TLVs) with which `header` ends: their lengths, and the checksum if there is
+/// one.
 fn check_fields(header: &[u8], mut fields: &[u8]) -> Option<()> {
     let mut has_checksum = false;
     while !fields.is_empty() {
@@ -137,7 +178,8 @@ fn check_fields(header: &[u8], mut fields: &[u8]) -> Option<()> {
             // A second one is refused, because each costs a pass over the whole header.
             CHECKSUM => {
                 let parts = [&header[..header.len() - rest.len()], &[0; 4], next];
-                !std::mem::replace(&mut has_checksum, true) && value == crc32c(&parts.concat()).to_be_bytes()
+                !std::mem::replace(&mut has_checksum, true)
+                    && value == crc32c(&parts.concat()).to_be_bytes()
             }
             _ => true,
         };
@@ -149,7 +191,9 @@ fn check_fields(header: &[u8], mut fields: &[u8]) -> Option<()> {
 /// The checksum of RFC 4960 appendix B.
 fn crc32c(bytes: &[u8]) -> u32 {
     let shift = |sum: u32, _| (sum >> 1) ^ ((sum & 1) * 0x82f6_3b78);
-    !bytes.iter().fold(u32::MAX, |sum, byte| (0..8).fold(sum ^ u32::from(*byte), shift))
+    !bytes.iter().fold(u32::MAX, |sum, byte| {
+        (0..8).fold(sum ^ u32::from(*byte), shift)
+    })
 }
 
 #[cfg(test)]
@@ -157,14 +201,22 @@ mod tests {
     use super::*;
 
     fn addresses(client: &str, target: &str) -> (SocketAddr, SocketAddr) {
-        (client.parse().expect("an address"), target.parse().expect("an address"))
+        (
+            client.parse().expect("an address"),
+            target.parse().expect("an address"),
+        )
     }
 
     #[test]
     fn a_header_is_read_back_when_its_last_byte_has_arrived() {
-        let both = [("192.0.2.1:1", "192.0.2.69:80"), ("[2001:db8::1]:65535", "[::1]:80")];
-        for addresses in
-            both.map(|(client, target)| Some(addresses(client, target))).into_iter().chain([None])
+        let both = [
+            ("192.0.2.1:1", "192.0.2.69:80"),
+            ("[2001:db8::1]:65535", "[::1]:80"),
+        ];
+        for addresses in both
+            .map(|(client, target)| Some(addresses(client, target)))
+            .into_iter()
+            .chain([None])
         {
             for header in [version_1(addresses), version_2(addresses)] {
                 let length = header.len();
@@ -199,7 +251,11 @@ mod tests {
             [PROXY, 0x41, 0, 0],
             [PROXY, 0x11, 255, 255],
         ] {
-            assert_eq!(read(&[&SIGNATURE[..], &rest].concat()), Header::Malformed, "{rest:?}");
+            assert_eq!(
+                read(&[&SIGNATURE[..], &rest].concat()),
+                Header::Malformed,
+                "{rest:?}"
+            );
         }
     }
 
@@ -215,9 +271,15 @@ mod tests {
     #[test]
     fn version_2_has_the_addresses_in_binary() {
         let ipv4 = version_2(Some(addresses("192.0.2.1:258", "192.0.2.69:80")));
-        assert_eq!(ipv4[12..], [0x21, 0x11, 0, 12, 192, 0, 2, 1, 192, 0, 2, 69, 1, 2, 0, 80]);
+        assert_eq!(
+            ipv4[12..],
+            [0x21, 0x11, 0, 12, 192, 0, 2, 1, 192, 0, 2, 69, 1, 2, 0, 80]
+        );
         let ipv6 = version_2(Some(addresses("[2001:db8::1]:258", "[2001:db8::69]:80")));
-        assert_eq!((ipv6.len(), &ipv6[12..18]), (52, &[0x21, 0x21, 0, 36, 0x20, 0x01][..]));
+        assert_eq!(
+            (ipv6.len(), &ipv6[12..18]),
+            (52, &[0x21, 0x21, 0, 36, 0x20, 0x01][..])
+        );
         assert_eq!(version_2(None)[12..], [0x20, 0, 0, 0]);
     }
 
@@ -236,10 +298,17 @@ mod tests {
             (&[AUTHORITY, 0, 1, b'a', 0xe0, 0], false),
             (&[&[UNIQUE_ID, 0, 129][..], &[7; 129]].concat(), false),
             (&[&[CHECKSUM, 0, 4][..], &sum, &[4, 0, 0]].concat(), true),
-            (&[&[CHECKSUM, 0, 4][..], &sum, &[0xe0, 0, 0]].concat(), false),
+            (
+                &[&[CHECKSUM, 0, 4][..], &sum, &[0xe0, 0, 0]].concat(),
+                false,
+            ),
             (&[CHECKSUM, 0, 0], false),
         ] {
-            assert_eq!(read(&with(fields)) != Header::Malformed, is_valid, "{fields:?}");
+            assert_eq!(
+                read(&with(fields)) != Header::Malformed,
+                is_valid,
+                "{fields:?}"
+            );
         }
     }
 }

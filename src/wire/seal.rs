@@ -2,14 +2,20 @@
 //!
 //! The envelope protects the cluster from machines that don't have the cluster's secret:
 //!
-//! * They can't read, change or forge a message. The body is encrypted, and body and header are authenticated.
-//! * They can't record a message and send it again. Each datagram has a number, and a receiver accepts each number once.
-//! * They can't pass a message on to another node, or from another address: the body begins with a hash of both addresses.
-//! * They can't send messages of an earlier run of a node again. Each run is an *incarnation* with a random id. A receiver
-//!   accepts messages of an incarnation only after its sender has answered a random challenge.
-//! * They can't fill a receiver's memory: only senders with the secret are remembered, and at most 128 of them.
+//! * They can't read, change or forge a message. The body is encrypted, and body and header are
+//!   authenticated.
+//! * They can't record a message and send it again. Each datagram has a number, and a receiver
+//!   accepts each number once.
+//! * They can't pass a message on to another node, or from another address: the body begins with a
+//!   hash of both addresses.
+//! * They can't send messages of an earlier run of a node again. Each run is an *incarnation* with
+//!   a random id. A receiver accepts messages of an incarnation only after its sender has answered
+//!   a random challenge.
+//! * They can't fill a receiver's memory: only senders with the secret are remembered, and at most
+//!   128 of them.
 //!
-//! The envelope doesn't protect from a machine that has the secret, or that drops or delays datagrams.
+//! The envelope doesn't protect from a machine that has the secret, or that drops or delays
+//! datagrams.
 //!
 //! ```text
 //!   sender                               receiver
@@ -26,14 +32,16 @@
 //!  | version | key id | channel | kind | cluster | sender | incarnation | counter | encrypted route and body, tag 16 |
 //! ```
 //!
-//! No datagram is longer than [`MAX_DATAGRAM`]. A longer message is sent in parts, and is lost if one of them is lost.
+//! No datagram is longer than [`MAX_DATAGRAM`]. A longer message is sent in parts, and is lost if
+//! one of them is lost.
 //!
-//! Several secrets can be valid at the same time, so that a cluster can change its secret while it runs. Each node seals with one of
-//! them, whose key id is in the header.
+//! Several secrets can be valid at the same time, so that a cluster can change its secret while it
+//! runs. Each node seals with one of them, whose key id is in the header.
 //!
-//! The cipher is XChaCha20-Poly1305. Its nonce is incarnation and counter: an incarnation is 16 random bytes and the
-//! counter only rises, so no nonce is used twice with the same key. Each sender has one key per channel, derived from
-//! the secret with BLAKE3. A guard process gets only the key with which it seals.
+//! The cipher is XChaCha20-Poly1305. Its nonce is incarnation and counter: an incarnation is 16
+//! random bytes and the counter only rises, so no nonce is used twice with the same key. Each
+//! sender has one key per channel, derived from the secret with BLAKE3. A guard process gets only
+//! the key with which it seals.
 
 mod keyring;
 mod parts;
@@ -60,8 +68,8 @@ use self::parts::Reassembly;
 
 /// How many bytes longer a datagram is than its body.
 pub const OVERHEAD: usize = HEADER + ROUTE + 16;
-/// The longest datagram in bytes. With the headers of UDP and IPv6 it is a packet of 1200 bytes, which passes tunnels and
-/// overlay networks without fragments (RFC 8899 section 5.1.2).
+/// The longest datagram in bytes. With the headers of UDP and IPv6 it is a packet of 1200 bytes,
+/// which passes tunnels and overlay networks without fragments (RFC 8899 section 5.1.2).
 pub const MAX_DATAGRAM: usize = 1200 - 40 - 8;
 /// The longest message in bytes.
 pub const MAX_BODY: usize = 64 << 10;
@@ -75,16 +83,19 @@ const INCARNATION: Range<usize> = 16..32;
 const COUNTER: Range<usize> = 32..40;
 const NONCE: Range<usize> = 16..40;
 
-/// How many senders are remembered: the 64 nodes of the largest cluster, and as many for replaced nodes and `chinthe doctor`.
+/// How many senders are remembered: the 64 nodes of the largest cluster, and as many for replaced
+/// nodes and `chinthe doctor`.
 const MAX_SENDERS: usize = 128;
 /// A sender that was silent for this long can be replaced by a new one.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// The shortest time between two challenges of one sender, so that its datagrams don't each cause a reply.
+/// The shortest time between two challenges of one sender, so that its datagrams don't each cause a
+/// reply.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 /// How far a datagram may arrive behind later ones, in datagrams.
 const WINDOW: u64 = 128;
 
-/// A kind of traffic between nodes. Each has its own keys, so a datagram of one can't be used in another.
+/// A kind of traffic between nodes. Each has its own keys, so a datagram of one can't be used in
+/// another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, FromRepr)]
 #[repr(u8)]
 #[strum(serialize_all = "snake_case")]
@@ -124,11 +135,16 @@ pub struct Route {
 
 impl Route {
     /// The route of beacons. Their source is any address of the interface.
-    pub const BEACON: Self =
-        Self { from: IpAddr::V4(Ipv4Addr::UNSPECIFIED), to: IpAddr::V4(super::beacon::GROUP) };
+    pub const BEACON: Self = Self {
+        from: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        to: IpAddr::V4(super::beacon::GROUP),
+    };
 
     fn back(self) -> Self {
-        Self { from: self.to, to: self.from }
+        Self {
+            from: self.to,
+            to: self.from,
+        }
     }
 
     fn hash(self) -> [u8; ROUTE] {
@@ -167,16 +183,19 @@ pub struct Envelope {
     secrets: Secrets,
     channel: Channel,
     sealer: Sealer,
-    /// The key of the cookies. Cookies are computed and not stored, so a flood of old datagrams can't displace one.
+    /// The key of the cookies. Cookies are computed and not stored, so a flood of old datagrams
+    /// can't displace one.
     cookie_key: [u8; 32],
     senders: HashMap<SenderKey, Sender>,
 }
 
-/// Identifies a sender. One incarnation is accepted for each key, so two nodes with the same key displace each other.
+/// Identifies a sender. One incarnation is accepted for each key, so two nodes with the same key
+/// displace each other.
 ///
-/// On the gossip channel the key includes the source address. Two nodes with the same name are then both heard, and each one
-/// finds the other's heartbeat in the gossip. The younger one stops because of that. [`Envelope::save`] and
-/// [`Envelope::accept_incarnation`] know no addresses, so they are for the other channels.
+/// On the gossip channel the key includes the source address. Two nodes with the same name are then
+/// both heard, and each one finds the other's heartbeat in the gossip. The younger one stops
+/// because of that. [`Envelope::save`] and [`Envelope::accept_incarnation`] know no addresses, so
+/// they are for the other channels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct SenderKey {
     id: MemberId,
@@ -197,9 +216,11 @@ struct Sender {
     incarnation: Option<Incarnation>,
     /// The highest counter received from that incarnation.
     highest: u64,
-    /// The last [`WINDOW`] counters up to `highest`: bit 0 is `highest`, and a bit is set if it was received.
+    /// The last [`WINDOW`] counters up to `highest`: bit 0 is `highest`, and a bit is set if it was
+    /// received.
     received: u128,
-    /// How many incarnations were accepted. It is part of the cookie, so an old proof is not valid again.
+    /// How many incarnations were accepted. It is part of the cookie, so an old proof is not valid
+    /// again.
     proofs: u64,
     /// The last challenge.
     challenged: Option<(Incarnation, Time)>,
@@ -220,7 +241,8 @@ enum DatagramKind {
 }
 
 impl Envelope {
-    /// One node's end of one channel. `incarnation` and `cookie_key` have to be random, and new at every start.
+    /// One node's end of one channel. `incarnation` and `cookie_key` have to be random, and new at
+    /// every start.
     pub fn new(
         keyring: Keyring,
         channel: Channel,
@@ -229,7 +251,14 @@ impl Envelope {
         cookie_key: [u8; 32],
     ) -> Self {
         let sealer = keyring.sealer(channel, me, incarnation);
-        Self { secrets: keyring.secrets(), keyring, channel, sealer, cookie_key, senders: HashMap::new() }
+        Self {
+            secrets: keyring.secrets(),
+            keyring,
+            channel,
+            sealer,
+            cookie_key,
+            senders: HashMap::new(),
+        }
     }
 
     /// Seals a message. See [`Sealer::seal`].
@@ -238,12 +267,15 @@ impl Envelope {
         self.sealer.seal(body, route)
     }
 
-    /// Seals with another secret if the keyring has one. The counter goes on: to the others this is the same sender.
+    /// Seals with another secret if the keyring has one. The counter goes on: to the others this is
+    /// the same sender.
     fn follow_keyring(&mut self) {
         let secrets = self.keyring.secrets();
         if !Arc::ptr_eq(&secrets, &self.secrets) {
             let incarnation = Incarnation(array(&self.sealer.header[INCARNATION]));
-            let sealer = self.keyring.sealer(self.channel, self.sealer.sender(), incarnation);
+            let sealer = self
+                .keyring
+                .sealer(self.channel, self.sealer.sender(), incarnation);
             let counter = std::mem::replace(&mut self.sealer, sealer).counter;
             self.sealer.counter = counter;
             self.secrets = secrets;
@@ -253,7 +285,9 @@ impl Envelope {
     /// Accepts an incarnation without a challenge, because it was proven on another channel.
     pub fn accept_incarnation(&mut self, sender: MemberId, incarnation: Incarnation, now: Time) {
         let is_accepted = |known: &Sender| known.incarnation == Some(incarnation);
-        if sender == self.sealer.sender() || self.senders.get(&sender.into()).is_some_and(is_accepted) {
+        if sender == self.sealer.sender()
+            || self.senders.get(&sender.into()).is_some_and(is_accepted)
+        {
             return;
         }
         if let Ok(known) = self.sender(sender.into(), now) {
@@ -274,9 +308,14 @@ impl Envelope {
         }
     }
 
-    /// Continues as the same incarnation. The saved envelope must not seal anything more: it would use a nonce twice.
+    /// Continues as the same incarnation. The saved envelope must not seal anything more: it would
+    /// use a nonce twice.
     pub fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
-        self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
+        self.sealer = self.keyring.sealer(
+            self.channel,
+            self.sealer.sender(),
+            Incarnation(saved.incarnation),
+        );
         self.sealer.counter = saved.counter;
         for (id, incarnation, highest) in &saved.senders {
             if let Ok(known) = self.sender(MemberId(*id).into(), now) {
@@ -312,9 +351,14 @@ impl Envelope {
             return Err(Reject::Replayed);
         }
         let address = (self.channel == Channel::Gossip).then_some(route.from);
-        let sender = SenderKey { id: sender_of(header), address };
+        let sender = SenderKey {
+            id: sender_of(header),
+            address,
+        };
         // After this line the sender has the secret, but the datagram can still be a recording.
-        let mut body = self.decrypt(sender, header, &datagram[HEADER..]).ok_or(Reject::Forged)?;
+        let mut body = self
+            .decrypt(sender, header, &datagram[HEADER..])
+            .ok_or(Reject::Forged)?;
         if !body.starts_with(&route.hash()) {
             return Err(Reject::Route);
         }
@@ -326,27 +370,42 @@ impl Envelope {
         let counter = u64::from_be_bytes(array(&header[COUNTER]));
         match kind {
             DatagramKind::Data => self.open_data(sender, incarnation, counter, body, route, now),
-            DatagramKind::Part => match self.open_data(sender, incarnation, counter, body, route, now)? {
-                Opened::Data { body, .. } => {
-                    let message = self.sender(sender, now)?.reassembly.add(counter, &body)?;
-                    Ok(message.map_or(Opened::Incomplete, |body| Opened::Data {
-                        sender: sender.id,
-                        incarnation,
-                        body,
-                    }))
+            DatagramKind::Part => {
+                match self.open_data(sender, incarnation, counter, body, route, now)? {
+                    Opened::Data { body, .. } => {
+                        let message = self.sender(sender, now)?.reassembly.add(counter, &body)?;
+                        Ok(message.map_or(Opened::Incomplete, |body| Opened::Data {
+                            sender: sender.id,
+                            incarnation,
+                            body,
+                        }))
+                    }
+                    challenge => Ok(challenge),
                 }
-                challenge => Ok(challenge),
-            },
+            }
             DatagramKind::Challenge => self.answer_challenge(&body, route),
             DatagramKind::Proof => self.check_proof(sender, incarnation, counter, &body, now),
         }
     }
 
-    /// Tries the secrets that the header's key id can mean. `None` if the datagram is sealed with none of them.
-    fn decrypt(&mut self, sender: SenderKey, header: &[u8; HEADER], sealed: &[u8]) -> Option<Vec<u8>> {
-        let payload = || Payload { msg: sealed, aad: header };
+    /// Tries the secrets that the header's key id can mean. `None` if the datagram is sealed with
+    /// none of them.
+    fn decrypt(
+        &mut self,
+        sender: SenderKey,
+        header: &[u8; HEADER],
+        sealed: &[u8],
+    ) -> Option<Vec<u8>> {
+        let payload = || Payload {
+            msg: sealed,
+            aad: header,
+        };
         let mut known = self.senders.get_mut(&sender);
-        for secret in self.secrets.iter().filter(|secret| secret.key_id == header[1]) {
+        for secret in self
+            .secrets
+            .iter()
+            .filter(|secret| secret.key_id == header[1])
+        {
             if let Some(known) = known.as_ref().filter(|known| known.cipher.0 == *secret) {
                 if let Ok(body) = known.cipher.1.decrypt(&nonce(header), payload()) {
                     return Some(body);
@@ -380,26 +439,37 @@ impl Envelope {
                 return Err(Reject::Replayed);
             }
             known.last_seen = now;
-            return Ok(Opened::Data { sender: sender.id, incarnation, body });
+            return Ok(Opened::Data {
+                sender: sender.id,
+                incarnation,
+                body,
+            });
         }
-        if known
-            .challenged
-            .is_some_and(|(challenged, at)| challenged == incarnation && now.since(at) < CHALLENGE_INTERVAL)
-        {
+        if known.challenged.is_some_and(|(challenged, at)| {
+            challenged == incarnation && now.since(at) < CHALLENGE_INTERVAL
+        }) {
             return Err(Reject::Unproven);
         }
         known.challenged = Some((incarnation, now));
         let cookie = cookie(&cookie_key, sender.id, incarnation, known.proofs);
-        // The challenge names the incarnation, so that a later run of the sender does not answer a recorded one.
+        // The challenge names the incarnation, so that a later run of the sender does not answer a
+        // recorded one.
         let challenge = [cookie, incarnation.0].concat();
-        Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Challenge, &challenge, route.back())))
+        Ok(Opened::Reply(self.sealer.seal_as(
+            DatagramKind::Challenge,
+            &challenge,
+            route.back(),
+        )))
     }
 
     fn answer_challenge(&mut self, body: &[u8], route: Route) -> Result<Opened, Reject> {
         match body.split_first_chunk::<16>() {
-            Some((cookie, incarnation)) if *incarnation == self.sealer.header[INCARNATION] => {
-                Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Proof, cookie, route.back())))
-            }
+            Some((cookie, incarnation)) if *incarnation == self.sealer.header[INCARNATION] => Ok(
+                Opened::Reply(
+                    self.sealer
+                        .seal_as(DatagramKind::Proof, cookie, route.back()),
+                ),
+            ),
             Some(_) | None => Err(Reject::Replayed),
         }
     }
@@ -424,17 +494,27 @@ impl Envelope {
         Ok(Opened::Proven(sender.id))
     }
 
-    /// The entry of a sender. A new sender replaces the one that was silent for longest, if the table is full.
+    /// The entry of a sender. A new sender replaces the one that was silent for longest, if the
+    /// table is full.
     fn sender(&mut self, sender: SenderKey, now: Time) -> Result<&mut Sender, Reject> {
         if !self.senders.contains_key(&sender) && self.senders.len() >= MAX_SENDERS {
-            let longest_silent = self.senders.iter().min_by_key(|(id, known)| (known.last_seen, **id));
+            let longest_silent = self
+                .senders
+                .iter()
+                .min_by_key(|(id, known)| (known.last_seen, **id));
             match longest_silent.map(|(id, known)| (*id, known.last_seen)) {
-                Some((id, last_seen)) if now.since(last_seen) > FORGET_AFTER => self.senders.remove(&id),
+                Some((id, last_seen)) if now.since(last_seen) > FORGET_AFTER => {
+                    self.senders.remove(&id)
+                }
                 Some(_) | None => return Err(Reject::Full),
             };
         }
         Ok(self.senders.entry(sender).or_insert_with(|| Sender {
-            cipher: (self.secrets[0], self.keyring.cipher(self.secrets[0], self.channel, sender.id)),
+            cipher: (
+                self.secrets[0],
+                self.keyring
+                    .cipher(self.secrets[0], self.channel, sender.id),
+            ),
             incarnation: None,
             highest: 0,
             received: 0,
@@ -463,11 +543,16 @@ impl Sender {
         self.reassembly = Reassembly::default();
     }
 
-    /// Whether the datagram with this counter is received for the first time, and within the window. Marks it as received.
+    /// Whether the datagram with this counter is received for the first time, and within the
+    /// window. Marks it as received.
     fn is_new(&mut self, counter: u64) -> bool {
         if counter > self.highest {
             let ahead = counter - self.highest;
-            self.received = if ahead < WINDOW { self.received << ahead | 1 } else { 1 };
+            self.received = if ahead < WINDOW {
+                self.received << ahead | 1
+            } else {
+                1
+            };
             self.highest = counter;
             return true;
         }
@@ -483,7 +568,10 @@ impl Sender {
 /// What a sender has to repeat to prove that `incarnation` is alive. Only this node can compute it.
 fn cookie(key: &[u8; 32], sender: MemberId, incarnation: Incarnation, proofs: u64) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new_keyed(key);
-    hasher.update(&sender.0.to_be_bytes()).update(&incarnation.0).update(&proofs.to_be_bytes());
+    hasher
+        .update(&sender.0.to_be_bytes())
+        .update(&incarnation.0)
+        .update(&proofs.to_be_bytes());
     array(&hasher.finalize().as_bytes()[..16])
 }
 

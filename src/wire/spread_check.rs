@@ -1,7 +1,9 @@
-//! The datagram with which a node finds out whether the packets that the holder of a VIP spreads can reach it.
+//! The datagram with which a node finds out whether the packets that the holder of a VIP spreads
+//! can reach it.
 //!
-//! The node sends it to the holder's link-layer address, from the VIP to a foreign address, like an answer to a client. The holder's
-//! kernel swaps the addresses and sends it back, like a client's packet. A switch that checks source addresses drops one of the two.
+//! The node sends it to the holder's link-layer address, from the VIP to a foreign address, like an
+//! answer to a client. The holder's kernel swaps the addresses and sends it back, like a client's
+//! packet. A switch that checks source addresses drops one of the two.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,7 +17,8 @@ const UDP_LENGTH: u8 = 8;
 /// No router forwards the datagram.
 const HOP_LIMIT: u8 = 1;
 
-/// The foreign address for the IP version of `vip`. No machine has it: RFC 7600 section 4.8, RFC 6666.
+/// The foreign address for the IP version of `vip`. No machine has it: RFC 7600 section 4.8,
+/// RFC 6666.
 pub fn foreign_address(vip: IpAddr) -> IpAddr {
     if vip.is_ipv4() {
         Ipv4Addr::new(192, 0, 0, 8).into()
@@ -27,15 +30,42 @@ pub fn foreign_address(vip: IpAddr) -> IpAddr {
 /// The datagram with its IP header.
 pub fn packet(vip: IpAddr) -> Vec<u8> {
     let addresses = [octets(vip), octets(foreign_address(vip))].concat();
-    let mut udp = [PORT.to_be_bytes(), PORT.to_be_bytes(), [0, UDP_LENGTH], [0, 0]].concat();
+    let mut udp = [
+        PORT.to_be_bytes(),
+        PORT.to_be_bytes(),
+        [0, UDP_LENGTH],
+        [0, 0],
+    ]
+    .concat();
     let sum = checksum(&[&addresses[..], &[0, UDP, 0, UDP_LENGTH], &udp].concat());
     // Zero would mean that there is no checksum (RFC 768).
     udp[6..].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
     if vip.is_ipv6() {
-        return [&[0x60, 0, 0, 0, 0, UDP_LENGTH, UDP, HOP_LIMIT], &addresses[..], &udp].concat();
+        return [
+            &[0x60, 0, 0, 0, 0, UDP_LENGTH, UDP, HOP_LIMIT],
+            &addresses[..],
+            &udp,
+        ]
+        .concat();
     }
-    let mut header =
-        [&[0x45, 0, 0, 20 + UDP_LENGTH, 0, 0, 0, 0, HOP_LIMIT, UDP, 0, 0], &addresses[..]].concat();
+    let mut header = [
+        &[
+            0x45,
+            0,
+            0,
+            20 + UDP_LENGTH,
+            0,
+            0,
+            0,
+            0,
+            HOP_LIMIT,
+            UDP,
+            0,
+            0,
+        ],
+        &addresses[..],
+    ]
+    .concat();
     let sum = checksum(&header);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
     [header, udp].concat()

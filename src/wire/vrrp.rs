@@ -32,9 +32,17 @@ pub struct Advertisement {
 impl Advertisement {
     /// The message without an IP header.
     pub fn encode(&self, from: IpAddr, to: IpAddr) -> Vec<u8> {
-        let mut message = vec![self.version << 4 | 1, self.vrid, self.priority, self.addresses.len() as u8];
+        let mut message = vec![
+            self.version << 4 | 1,
+            self.vrid,
+            self.priority,
+            self.addresses.len() as u8,
+        ];
         message.extend(match self.version {
-            2 => [self.password.is_some().into(), self.interval.as_secs() as u8],
+            2 => [
+                self.password.is_some().into(),
+                self.interval.as_secs() as u8,
+            ],
             _ => ((self.interval.as_millis() / 10) as u16).to_be_bytes(),
         });
         message.extend([0, 0]);
@@ -43,29 +51,65 @@ impl Advertisement {
             message.extend(self.password.unwrap_or_default());
             super::checksum(&message)
         } else {
-            // keepalived expects the pseudo-header for IPv4, too, unlike RFC 9568. Its order doesn't change the sum.
+            // keepalived expects the pseudo-header for IPv4, too, unlike RFC 9568. Its order
+            // doesn't change the sum.
             let length = (message.len() as u16).to_be_bytes();
-            super::checksum(&[&octets(from)[..], &octets(to), &[0, PROTOCOL], &length, &message].concat())
+            super::checksum(
+                &[
+                    &octets(from)[..],
+                    &octets(to),
+                    &[0, PROTOCOL],
+                    &length,
+                    &message,
+                ]
+                .concat(),
+            )
         };
         message[6..8].copy_from_slice(&checksum.to_be_bytes());
         message
     }
 
-    /// Reads a message without an IP header. Ignores the checksum, of which there are several forms.
+    /// Reads a message without an IP header. Ignores the checksum, of which there are several
+    /// forms.
     pub fn decode(message: &[u8], is_ipv6: bool) -> Option<Self> {
-        let (&[kind, vrid, priority, count, high, low, _, _], rest) = message.split_first_chunk()?;
-        let (list, rest) = rest.split_at_checked(usize::from(count) * if is_ipv6 { 16 } else { 4 })?;
+        let (&[kind, vrid, priority, count, high, low, _, _], rest) =
+            message.split_first_chunk()?;
+        let (list, rest) =
+            rest.split_at_checked(usize::from(count) * if is_ipv6 { 16 } else { 4 })?;
         let addresses = if is_ipv6 {
-            list.as_chunks::<16>().0.iter().copied().map(IpAddr::from).collect()
+            list.as_chunks::<16>()
+                .0
+                .iter()
+                .copied()
+                .map(IpAddr::from)
+                .collect()
         } else {
-            list.as_chunks::<4>().0.iter().copied().map(IpAddr::from).collect()
+            list.as_chunks::<4>()
+                .0
+                .iter()
+                .copied()
+                .map(IpAddr::from)
+                .collect()
         };
         let (interval, password) = match kind {
-            0x21 => (Duration::from_secs(low.into()), rest.first_chunk().copied().filter(|_| high == 1)),
-            0x31 => (Duration::from_millis(10) * u16::from_be_bytes([high & 15, low]).into(), None),
+            0x21 => (
+                Duration::from_secs(low.into()),
+                rest.first_chunk().copied().filter(|_| high == 1),
+            ),
+            0x31 => (
+                Duration::from_millis(10) * u16::from_be_bytes([high & 15, low]).into(),
+                None,
+            ),
             _ => return None,
         };
-        Some(Self { version: kind >> 4, vrid, priority, interval, password, addresses })
+        Some(Self {
+            version: kind >> 4,
+            vrid,
+            priority,
+            interval,
+            password,
+            addresses,
+        })
     }
 
     /// Reads an IPv4 packet with its header. Returns the sender, too.
@@ -86,10 +130,15 @@ mod tests {
 
     #[track_caller]
     fn assert_bytes(advertisement: &Advertisement, from: &str, to: &str, hex: &str) {
-        let digits = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
+        let digits = (0..hex.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
         let bytes: Vec<u8> = digits.collect();
         assert_eq!(advertisement.encode(ip(from), ip(to)), bytes);
-        assert_eq!(Advertisement::decode(&bytes, ip(to).is_ipv6()).as_ref(), Some(advertisement));
+        assert_eq!(
+            Advertisement::decode(&bytes, ip(to).is_ipv6()).as_ref(),
+            Some(advertisement)
+        );
         assert_eq!(Advertisement::decode(&bytes[..11], ip(to).is_ipv6()), None);
     }
 
@@ -104,14 +153,26 @@ mod tests {
             password: None,
             addresses,
         };
-        assert_bytes(&it, "10.77.0.1", "224.0.0.18", "2133670100016d190a4d00640000000000000000");
+        assert_bytes(
+            &it,
+            "10.77.0.1",
+            "224.0.0.18",
+            "2133670100016d190a4d00640000000000000000",
+        );
         (it.interval, it.password) = (second * 2, Some(*b"mylittle"));
-        assert_bytes(&it, "10.77.0.1", "10.77.0.2", "213367010102b15b0a4d00646d796c6974746c65");
+        assert_bytes(
+            &it,
+            "10.77.0.1",
+            "10.77.0.2",
+            "213367010102b15b0a4d00646d796c6974746c65",
+        );
         (it.version, it.interval, it.password) = (3, second / 2, None);
         assert_bytes(&it, "10.77.0.1", "224.0.0.18", "313367010032720b0a4d0064");
         assert_bytes(&it, "10.77.0.1", "10.77.0.2", "31336701003247cf0a4d0064");
-        (it.priority, it.interval, it.addresses) = (101, second, vec![ip("fe80::51"), ip("fd00:77::100")]);
-        let hex = "3133650200646dedfe800000000000000000000000000051fd000077000000000000000000000100";
+        (it.priority, it.interval, it.addresses) =
+            (101, second, vec![ip("fe80::51"), ip("fd00:77::100")]);
+        let hex =
+            "3133650200646dedfe800000000000000000000000000051fd000077000000000000000000000100";
         assert_bytes(&it, "fe80::1", "ff02::12", hex);
     }
 }

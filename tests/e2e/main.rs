@@ -1,9 +1,14 @@
 //! End-to-end tests: real daemons in network namespaces, with a client and an ARP monitor.
 //!
-//! Each test runs in its own process, because only a process with one thread can enter a sandbox. `cargo e2e -- WORD` runs the tests
-//! whose names contain the word. The options are those of Rust's own harness; `--include-ignored` adds the long tests.
+//! Each test runs in its own process, because only a process with one thread can enter a sandbox.
+//! `cargo e2e -- WORD` runs the tests whose names contain the word. The options are those of Rust's
+//! own harness; `--include-ignored` adds the long tests.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "no node runs this code"
+)]
 
 mod continuity;
 mod election;

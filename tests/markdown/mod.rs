@@ -23,7 +23,10 @@ impl Page {
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).expect("the folder is readable") {
                 let entry = entry.expect("the folder is readable");
-                let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+                let (path, name) = (
+                    entry.path(),
+                    entry.file_name().to_string_lossy().into_owned(),
+                );
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     let is_hidden = name.starts_with('.') && name != ".github";
                     let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
@@ -32,7 +35,10 @@ impl Page {
                     }
                 } else if path.extension().is_some_and(|ending| ending == "md") {
                     let text = fs::read_to_string(&path).expect("the page is text");
-                    pages.push(Self::new(path.strip_prefix(".").expect("it is below the top"), &text));
+                    pages.push(Self::new(
+                        path.strip_prefix(".").expect("it is below the top"),
+                        &text,
+                    ));
                 }
             }
         }
@@ -40,13 +46,21 @@ impl Page {
     }
 
     pub(crate) fn new(path: &Path, text: &str) -> Self {
-        let mut page = Self { path: path.to_owned(), prose: String::new(), blocks: Vec::new() };
+        let mut page = Self {
+            path: path.to_owned(),
+            prose: String::new(),
+            blocks: Vec::new(),
+        };
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             match line.trim_start().strip_prefix("```") {
                 Some(language) => {
-                    let block = lines.by_ref().map(str::trim).take_while(|line| *line != "```");
-                    page.blocks.push((language.to_owned(), block.collect::<Vec<_>>().join("\n")));
+                    let block = lines
+                        .by_ref()
+                        .map(str::trim)
+                        .take_while(|line| *line != "```");
+                    page.blocks
+                        .push((language.to_owned(), block.collect::<Vec<_>>().join("\n")));
                 }
                 None => page.prose.push_str(line),
             }
@@ -57,33 +71,57 @@ impl Page {
 
     /// The code blocks in one of these languages.
     pub(crate) fn blocks(&self, languages: &[&str]) -> Vec<&str> {
-        let blocks = self.blocks.iter().filter(|(language, _)| languages.contains(&&**language));
+        let blocks = self
+            .blocks
+            .iter()
+            .filter(|(language, _)| languages.contains(&&**language));
         blocks.map(|(_, text)| &**text).collect()
     }
 
     /// The code within sentences and tables, each on one line.
     pub(crate) fn inline_code(&self) -> impl Iterator<Item = String> {
-        let pieces = self.prose.split("\n\n").flat_map(|paragraph| paragraph.split('`').skip(1).step_by(2));
+        let pieces = self
+            .prose
+            .split("\n\n")
+            .flat_map(|paragraph| paragraph.split('`').skip(1).step_by(2));
         pieces.map(|code| code.replace('\n', " ").replace("\\|", "|"))
     }
 
     /// The targets of links and pictures, in the notations of Markdown and of HTML.
     pub(crate) fn links(&self) -> Vec<String> {
-        let text: String =
-            self.prose.split("\n\n").flat_map(|paragraph| paragraph.split('`').step_by(2)).collect();
+        let text: String = self
+            .prose
+            .split("\n\n")
+            .flat_map(|paragraph| paragraph.split('`').step_by(2))
+            .collect();
         let mut links = Vec::new();
         for begin in ["](", "src=\"", "srcset=\"", "href=\""] {
-            links.extend(text.split(begin).skip(1).filter_map(|rest| rest.split([')', '"', ' ']).next()));
+            links.extend(
+                text.split(begin)
+                    .skip(1)
+                    .filter_map(|rest| rest.split([')', '"', ' ']).next()),
+            );
         }
-        let definitions = self.prose.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
-        links.into_iter().chain(definitions.map(|(_, target)| target)).map(str::to_owned).collect()
+        let definitions = self
+            .prose
+            .lines()
+            .filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
+        links
+            .into_iter()
+            .chain(definitions.map(|(_, target)| target))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The anchors of the headings, as GitHub makes them.
     pub(crate) fn anchors(&self) -> BTreeSet<String> {
         let mut anchors = BTreeSet::new();
         for heading in self.prose.lines().filter(|line| line.starts_with('#')) {
-            let mut first = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+            let mut first = heading
+                .trim_start_matches('#')
+                .trim()
+                .to_lowercase()
+                .replace(' ', "-");
             first.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
             let (mut anchor, mut repetition) = (first.clone(), 0);
             while !anchors.insert(anchor) {

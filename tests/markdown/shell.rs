@@ -1,10 +1,12 @@
 //! Finds the commands in a shell script. It reads as much of the shell's syntax as examples need.
 
 /// Words after which a command follows.
-const PREFIXES: [&str; 12] =
-    ["!", "{", "do", "elif", "else", "exec", "if", "sudo", "then", "time", "until", "while"];
+const PREFIXES: [&str; 12] = [
+    "!", "{", "do", "elif", "else", "exec", "if", "sudo", "then", "time", "until", "while",
+];
 
-/// The commands of a script as words, without quotes, comments and redirections, and without `sudo` or `ssh HOST` before them.
+/// The commands of a script as words, without quotes, comments and redirections, and without `sudo`
+/// or `ssh HOST` before them.
 pub(crate) fn commands(script: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for words in split(script) {
@@ -28,7 +30,8 @@ pub(crate) fn commands(script: &str) -> Vec<Vec<String>> {
 }
 
 fn is_assignment(word: &str) -> bool {
-    word.split_once('=').is_some_and(|(name, _)| name.chars().all(|c| c.is_alphanumeric() || c == '_'))
+    word.split_once('=')
+        .is_some_and(|(name, _)| name.chars().all(|c| c.is_alphanumeric() || c == '_'))
 }
 
 /// Splits a script at the operators between commands, and each command into words.
@@ -71,6 +74,12 @@ fn commands_are_found_behind_other_programs_and_in_quotes() {
         ssh $1 "timeout 60 sh -c 'until c >/dev/null 2>&1; do d; done'"
         X=1 e \
             --long | f <(g 4)"#;
-    let found: Vec<String> = commands(script).iter().map(|words| words.join(",")).collect();
-    assert_eq!(found.join(" "), "umask,077 a,1 for,node,in,x b,2 3,- done c d done e,--long f g,4");
+    let found: Vec<String> = commands(script)
+        .iter()
+        .map(|words| words.join(","))
+        .collect();
+    assert_eq!(
+        found.join(" "),
+        "umask,077 a,1 for,node,in,x b,2 3,- done c d done e,--long f g,4"
+    );
 }

@@ -19,7 +19,9 @@ impl World {
     /// Passes an input to a core. Its outputs follow in the control loop.
     pub(crate) fn record(&mut self, index: usize, input: Input) {
         let local = self.local(index);
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         self.trace.input(self.now, index, &input);
         daemon.core.record(input, local);
         daemon.work.0 += 1;
@@ -32,9 +34,13 @@ impl World {
             Output::Advertise(advertisement) => self.advertise(index, advertisement),
             Output::Send { to, message } => self.send_message(index, to, message),
             Output::Order(vip, order) => {
-                self.with_invariants(|invariants, world| invariants.check_order(world, index, vip, order));
+                self.with_invariants(|invariants, world| {
+                    invariants.check_order(world, index, vip, order)
+                });
                 if let VipOrder::SetRing(ring) = order {
-                    self.trace.note(now, || format!("n{} ring of vip{}: {ring:?}", index + 1, vip.0));
+                    self.trace.note(now, || {
+                        format!("n{} ring of vip{}: {ring:?}", index + 1, vip.0)
+                    });
                 }
                 let local = self.local(index);
                 self.daemon_mut(index).order(vip, order, local);
@@ -43,7 +49,9 @@ impl World {
             Output::CountConnections { vip, .. } => {
                 let daemon = self.daemon_mut(index);
                 let connections = u64::from(now < daemon.connections_until[vip_index(vip)]);
-                daemon.inputs.push_back(Input::ConnectionsCounted { vip, connections });
+                daemon
+                    .inputs
+                    .push_back(Input::ConnectionsCounted { vip, connections });
             }
             Output::CutConnections { vip, .. } => {
                 self.daemon_mut(index).connections_until[vip_index(vip)] = now;
@@ -51,7 +59,10 @@ impl World {
             Output::CheckPaths(checks) => {
                 let running = &mut self.daemon_mut(index).path_checks;
                 let with_results = checks.into_iter().map(|(number, check)| {
-                    (number, (check, running.get(&number).and_then(|(_, result)| *result)))
+                    (
+                        number,
+                        (check, running.get(&number).and_then(|(_, result)| *result)),
+                    )
                 });
                 *running = with_results.collect();
                 self.schedule_in(PATH_CHECK_TIME, Event::CheckPaths(index));
@@ -80,16 +91,21 @@ impl World {
             }
             Output::MemberRemoved { member, .. } => self.forget_views(index, member),
             Output::Conflict { vip, by } => {
-                self.trace.note(now, || format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0));
+                self.trace.note(now, || {
+                    format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0)
+                });
             }
         }
     }
 
     fn advertise(&mut self, index: usize, advertisement: Advertisement) {
         let (now, local) = (self.now, self.local(index));
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         for (vip, advertised) in advertisement.vips.iter().enumerate() {
-            if (daemon.advertised_active >> vip & 1 == 1) != (advertised.state == VipState::Active) {
+            if (daemon.advertised_active >> vip & 1 == 1) != (advertised.state == VipState::Active)
+            {
                 daemon.advertised_active ^= 1 << vip;
                 daemon.advertised_since[vip] = now;
             }
@@ -99,18 +115,35 @@ impl World {
             && !advertised.clone().any(|(_, claims)| claims);
         if !is_routine {
             daemon.advertised = advertised.collect();
-            self.trace
-                .note(now, || format!("n{} advertises (state, claim): {:?}", index + 1, daemon.advertised));
+            self.trace.note(now, || {
+                format!(
+                    "n{} advertises (state, claim): {:?}",
+                    index + 1,
+                    daemon.advertised
+                )
+            });
         }
-        // A beacon takes another path with its own losses, so it does not count for the measured packet loss.
-        let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
+        // A beacon takes another path with its own losses, so it does not count for the measured
+        // packet loss.
+        let beacon = Advertisement {
+            broadcast_sequence: None,
+            ..advertisement.clone()
+        };
         let may_beacon = daemon.core.take_beacon(local);
         if may_beacon {
-            self.machines[index].kernel.record_beacon(local + self.timing.fence());
+            self.machines[index]
+                .kernel
+                .record_beacon(local + self.timing.fence());
         }
-        for advertisement in may_beacon.then_some(beacon).into_iter().chain([advertisement]) {
+        for advertisement in may_beacon
+            .then_some(beacon)
+            .into_iter()
+            .chain([advertisement])
+        {
             let payload = Arc::new(Payload::Message(Message::Advertisement(advertisement)));
-            let Some((incarnation, counter)) = self.next_counter(index) else { return };
+            let Some((incarnation, counter)) = self.next_counter(index) else {
+                return;
+            };
             for to in 0..self.machines.len() {
                 self.send_as(is_routine, index, to, (incarnation, counter), &payload);
             }
@@ -118,8 +151,16 @@ impl World {
     }
 
     fn send_message(&mut self, index: usize, to: MemberId, message: Message) {
-        let Some((incarnation, counter)) = self.next_counter(index) else { return };
-        self.send(index, to.0 as usize, incarnation, counter, &Arc::new(Payload::Message(message)));
+        let Some((incarnation, counter)) = self.next_counter(index) else {
+            return;
+        };
+        self.send(
+            index,
+            to.0 as usize,
+            incarnation,
+            counter,
+            &Arc::new(Payload::Message(message)),
+        );
     }
 
     /// The daemon's incarnation and the counter of its next datagram.
@@ -129,32 +170,62 @@ impl World {
         Some((daemon.incarnation, daemon.counter))
     }
 
-    /// Reports the results of a daemon's path checks that have changed. Only [`PathFaults`](crate::machine::PathFaults) fail them.
+    /// Reports the results of a daemon's path checks that have changed. Only
+    /// [`PathFaults`](crate::machine::PathFaults) fail them.
     pub(crate) fn check_paths(&mut self, index: usize) {
-        let faults: Vec<_> = self.machines.iter().map(|machine| machine.path_faults).collect();
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let faults: Vec<_> = self
+            .machines
+            .iter()
+            .map(|machine| machine.path_faults)
+            .collect();
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         for (number, (check, last)) in &mut daemon.path_checks {
             let fails = match check.path.way {
-                Way::Vip { holder, .. } if faults[holder.member.0 as usize].has_no_results => continue,
+                Way::Vip { holder, .. } if faults[holder.member.0 as usize].has_no_results => {
+                    continue;
+                }
                 Way::Vip { holder, .. } => {
                     faults[holder.member.0 as usize].as_holder || faults[index].as_checker
                 }
-                Way::Node { member, .. } | Way::Ring { member, .. } => faults[member.0 as usize].ports,
+                Way::Node { member, .. } | Way::Ring { member, .. } => {
+                    faults[member.0 as usize].ports
+                }
                 Way::Router { .. } | Way::Backend { .. } => false,
             };
-            let outcome = if fails { Outcome::Fails("there is no answer") } else { Outcome::Works };
+            let outcome = if fails {
+                Outcome::Fails("there is no answer")
+            } else {
+                Outcome::Works
+            };
             if last.replace(outcome) != Some(outcome) {
-                daemon.inputs.push_back(Input::PathChecked { number: *number, outcome });
+                daemon.inputs.push_back(Input::PathChecked {
+                    number: *number,
+                    outcome,
+                });
             }
         }
         self.run_daemon(index);
     }
 
     fn check_backend_soon(&mut self, index: usize, backend: usize) {
-        let Some(daemon) = &self.machines[index].daemon else { return };
+        let Some(daemon) = &self.machines[index].daemon else {
+            return;
+        };
         let incarnation = daemon.incarnation;
-        let delay = self.random.between(Duration::from_millis(1), Duration::from_millis(5));
-        self.schedule_in(delay, Event::HealthCheck { machine: index, incarnation, backend, repeat: false });
+        let delay = self
+            .random
+            .between(Duration::from_millis(1), Duration::from_millis(5));
+        self.schedule_in(
+            delay,
+            Event::HealthCheck {
+                machine: index,
+                incarnation,
+                backend,
+                repeat: false,
+            },
+        );
     }
 
     pub(crate) fn send_orders(&mut self, index: usize) {
@@ -163,9 +234,19 @@ impl World {
         daemon.supervisor.record_orders_sent(local);
         let orders = std::mem::take(&mut daemon.orders);
         let is_asking = std::mem::take(&mut daemon.is_asking);
-        let Some(guard) = daemon.guard.filter(|_| is_asking || !orders.is_empty()) else { return };
-        let at = (self.now + self.random.up_to(CHANNEL_DELAY)).max(self.machines[index].last_order_at);
+        let Some(guard) = daemon.guard.filter(|_| is_asking || !orders.is_empty()) else {
+            return;
+        };
+        let at =
+            (self.now + self.random.up_to(CHANNEL_DELAY)).max(self.machines[index].last_order_at);
         self.machines[index].last_order_at = at;
-        self.schedule_at(at, Event::Channel { machine: index, guard, event: guard::Event::Orders(orders) });
+        self.schedule_at(
+            at,
+            Event::Channel {
+                machine: index,
+                guard,
+                event: guard::Event::Orders(orders),
+            },
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A client in the VIPs' network: its ARP entry for one VIP, which decides to which machine it sends.
+//! A client in the VIPs' network: its ARP entry for one VIP, which decides to which machine it
+//! sends.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ const REACHABLE_TIME: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 /// The number of unicast requests to the known machine. Then the client broadcasts.
 const UNICAST_REQUESTS: u32 = 3;
-/// For this long after an update a reply from another machine does not change the entry. An announcement does.
+/// For this long after an update a reply from another machine does not change the entry. An
+/// announcement does.
 const LOCK_TIME: Duration = Duration::from_secs(1);
 
 /// A client's ARP entry for one VIP.
@@ -38,7 +40,13 @@ impl Client {
     pub(crate) fn new(random: &mut Random) -> Self {
         // Like the kernel: between half and one and a half times the average.
         let confirm_after = random.between(REACHABLE_TIME / 2, REACHABLE_TIME * 3 / 2);
-        Self { entry: None, confirm_after, requests: 0, request_at: Time::ZERO, announced_by: None }
+        Self {
+            entry: None,
+            confirm_after,
+            requests: 0,
+            request_at: Time::ZERO,
+            announced_by: None,
+        }
     }
 
     /// The machine to which it sends.
@@ -60,7 +68,9 @@ impl Client {
     }
 
     pub(crate) fn receive_reply(&mut self, from: usize, now: Time) {
-        let is_locked = self.entry.is_some_and(|(known, at)| known != from && now.since(at) < LOCK_TIME);
+        let is_locked = self
+            .entry
+            .is_some_and(|(known, at)| known != from && now.since(at) < LOCK_TIME);
         if !is_locked {
             self.update(from, now);
         }
@@ -68,13 +78,19 @@ impl Client {
 
     /// The request that is due now, if there is one.
     pub(crate) fn next_request(&mut self, now: Time) -> Option<Request> {
-        if now < self.request_at || self.entry.is_some_and(|(_, at)| now.since(at) < self.confirm_after) {
+        if now < self.request_at
+            || self
+                .entry
+                .is_some_and(|(_, at)| now.since(at) < self.confirm_after)
+        {
             return None;
         }
         self.request_at = now + RETRY;
         self.requests += 1;
         match self.entry {
-            Some((machine, _)) if self.requests <= UNICAST_REQUESTS => Some(Request::Unicast(machine)),
+            Some((machine, _)) if self.requests <= UNICAST_REQUESTS => {
+                Some(Request::Unicast(machine))
+            }
             Some(_) | None => {
                 self.entry = None;
                 Some(Request::Broadcast)

@@ -21,11 +21,21 @@ impl Node {
     /// A node with one check for each weight.
     pub(crate) fn new(base_priority: u8, weights: &[i16]) -> Self {
         let checks = weights.iter().map(|weight| (*weight, false)).collect();
-        Self { settings: machine::Node { checks, ..machine::Node::plain(base_priority) }, rise: 1, fall: 1 }
+        Self {
+            settings: machine::Node {
+                checks,
+                ..machine::Node::plain(base_priority)
+            },
+            rise: 1,
+            fall: 1,
+        }
     }
 
     pub(crate) fn reversed(mut self) -> Self {
-        self.settings.checks.iter_mut().for_each(|(_, reverse)| *reverse = true);
+        self.settings
+            .checks
+            .iter_mut()
+            .for_each(|(_, reverse)| *reverse = true);
         self
     }
 
@@ -52,9 +62,16 @@ impl Cluster {
 
     pub(crate) fn with_preempt_delay(nodes: &[Node], preempt_delay: Duration) -> Self {
         let Node { rise, fall, .. } = nodes[0];
-        let common = Common { preempt_delay, rise, fall, ..Common::plain(Duration::from_millis(100)) };
+        let common = Common {
+            preempt_delay,
+            rise,
+            fall,
+            ..Common::plain(Duration::from_millis(100))
+        };
         let nodes: Vec<machine::Node> = nodes.iter().map(|node| node.settings.clone()).collect();
-        Self { world: World::new(1, &nodes, &common, &vec![0; nodes.len()], Trace::silent()) }
+        Self {
+            world: World::new(1, &nodes, &common, &vec![0; nodes.len()], Trace::silent()),
+        }
     }
 
     pub(crate) fn start(&mut self, node: usize) -> &mut Self {
@@ -69,7 +86,13 @@ impl Cluster {
 
     /// Reports one result of a node's check.
     pub(crate) fn check(&mut self, node: usize, check: usize, success: bool) -> &mut Self {
-        self.world.send_input_now(node - 1, Input::CommandChecked { check: check_id(check), success });
+        self.world.send_input_now(
+            node - 1,
+            Input::CommandChecked {
+                check: check_id(check),
+                success,
+            },
+        );
         self
     }
 
@@ -88,27 +111,44 @@ impl Cluster {
 
     /// SIGTERM, and the time to stop.
     pub(crate) fn stop(&mut self, node: usize) -> &mut Self {
-        self.inject(&Fault::Terminate(node - 1)).run(Duration::from_millis(600));
+        self.inject(&Fault::Terminate(node - 1))
+            .run(Duration::from_millis(600));
         self
     }
 
     /// SIGKILL of daemon and guard. The kernel keeps the address until its lease expires.
     pub(crate) fn kill(&mut self, node: usize) -> &mut Self {
-        self.inject(&Fault::Kill { machine: node - 1, daemon: true, guard: true })
+        self.inject(&Fault::Kill {
+            machine: node - 1,
+            daemon: true,
+            guard: true,
+        })
     }
 
     /// SIGKILL of the daemon. The guard removes the address and resigns.
     pub(crate) fn kill_daemon(&mut self, node: usize) -> &mut Self {
-        self.inject(&Fault::Kill { machine: node - 1, daemon: true, guard: false })
+        self.inject(&Fault::Kill {
+            machine: node - 1,
+            daemon: true,
+            guard: false,
+        })
     }
 
     pub(crate) fn kill_guard(&mut self, node: usize) -> &mut Self {
-        self.inject(&Fault::Kill { machine: node - 1, daemon: false, guard: true })
+        self.inject(&Fault::Kill {
+            machine: node - 1,
+            daemon: false,
+            guard: true,
+        })
     }
 
     /// SIGSTOP of daemon and guard.
     pub(crate) fn freeze(&mut self, node: usize) -> &mut Self {
-        self.inject(&Fault::Stop { machine: node - 1, daemon: true, guard: true })
+        self.inject(&Fault::Stop {
+            machine: node - 1,
+            daemon: true,
+            guard: true,
+        })
     }
 
     /// SIGCONT of daemon and guard.
@@ -119,12 +159,19 @@ impl Cluster {
     /// Reloads a node with other settings.
     pub(crate) fn reload(&mut self, node: usize, file: &Node) -> &mut Self {
         let machine = node - 1;
-        self.inject(&Fault::Configure { machine, node: file.settings.clone(), config: 1 });
+        self.inject(&Fault::Configure {
+            machine,
+            node: file.settings.clone(),
+            config: 1,
+        });
         self.inject(&Fault::Reload(machine))
     }
 
     pub(crate) fn set_link(&mut self, node: usize, up: bool) -> &mut Self {
-        self.inject(&Fault::Link { machine: node - 1, up })
+        self.inject(&Fault::Link {
+            machine: node - 1,
+            up,
+        })
     }
 
     /// Another program removes the VIP's address.
@@ -158,12 +205,22 @@ impl Cluster {
         let holders = self.holders();
         assert!(holders.len() <= 1, "nodes {holders:?} hold the VIP");
         for (index, machine) in self.world.machines.iter().enumerate() {
-            let Some(daemon) = &machine.daemon else { continue };
+            let Some(daemon) = &machine.daemon else {
+                continue;
+            };
             let node = index + 1;
             let is_active = daemon.core.vips()[0].state() == VipState::Active;
-            assert_eq!(is_active, holders.contains(&node), "node {node}'s state differs from its kernel");
+            assert_eq!(
+                is_active,
+                holders.contains(&node),
+                "node {node}'s state differs from its kernel"
+            );
             let reported = daemon.core.holder(vip_id(0), self.world.local(index));
-            assert_eq!(reported, holders.first().map(|node| member(node - 1)), "reported by node {node}");
+            assert_eq!(
+                reported,
+                holders.first().map(|node| member(node - 1)),
+                "reported by node {node}"
+            );
         }
         holders.first().copied()
     }
@@ -171,11 +228,17 @@ impl Cluster {
     /// All nodes that answer for the VIP now.
     pub(crate) fn holders(&self) -> Vec<usize> {
         let machines = self.world.machines.iter().enumerate();
-        machines.filter(|(_, machine)| machine.answers(0)).map(|(index, _)| index + 1).collect()
+        machines
+            .filter(|(_, machine)| machine.answers(0))
+            .map(|(index, _)| index + 1)
+            .collect()
     }
 
     fn core(&self, node: usize) -> Option<&Core> {
-        self.world.machines[node - 1].daemon.as_ref().map(|daemon| &daemon.core)
+        self.world.machines[node - 1]
+            .daemon
+            .as_ref()
+            .map(|daemon| &daemon.core)
     }
 
     /// A node's effective priority.

@@ -62,7 +62,8 @@ pub(crate) struct Daemon {
     pub(crate) path_checks: BTreeMap<u64, (Check, Option<Outcome>)>,
     /// The state and the claim of each VIP in its last advertisement.
     pub(crate) advertised: Vec<(VipState, bool)>,
-    /// One bit for each VIP that it last advertised as active, and since when the bit has this value, in simulation time.
+    /// One bit for each VIP that it last advertised as active, and since when the bit has this
+    /// value, in simulation time.
     pub(crate) advertised_active: u128,
     pub(crate) advertised_since: Vec<Time>,
     /// When it was started or continued, in simulation time.
@@ -110,7 +111,10 @@ impl Daemon {
 /// The control loop.
 impl World {
     pub(crate) fn daemon_mut(&mut self, index: usize) -> &mut Daemon {
-        self.machines[index].daemon.as_mut().expect("the daemon runs")
+        self.machines[index]
+            .daemon
+            .as_mut()
+            .expect("the daemon runs")
     }
 
     /// Lets a daemon handle everything that has arrived, and schedules its next wake-up.
@@ -118,7 +122,9 @@ impl World {
         let mut rounds = 0;
         while self.machines[index].daemon_runs() {
             self.machines[index].daemon_ran_at = self.now;
-            let Some(step) = self.next_step(index) else { return };
+            let Some(step) = self.next_step(index) else {
+                return;
+            };
             match step {
                 Step::ReadGuard => self.read_guard(index),
                 Step::ReadPeers => self.read_peers(index),
@@ -132,7 +138,8 @@ impl World {
                 Step::Paused(_) | Step::Report | Step::CloseListeners => {}
                 Step::LeaveGossip => self.leave_gossip(index),
                 Step::Exit => {
-                    self.trace.note(self.now, || format!("n{} has stopped", index + 1));
+                    self.trace
+                        .note(self.now, || format!("n{} has stopped", index + 1));
                     self.end_daemon(index);
                 }
                 Step::Sleep(deadline) => {
@@ -148,7 +155,13 @@ impl World {
     /// `None` if the process stops before the step. Simulated gossip needs no time to leave.
     fn next_step(&mut self, index: usize) -> Option<Step> {
         let local = self.local(index);
-        let Daemon { round, core, supervisor, pending, .. } = self.daemon_mut(index);
+        let Daemon {
+            round,
+            core,
+            supervisor,
+            pending,
+            ..
+        } = self.daemon_mut(index);
         if pending.is_some() {
             return pending.take();
         }
@@ -158,8 +171,14 @@ impl World {
         }
         let what = self.name_of(index, &step);
         let name = what.or((step == Step::ReadOthers).then_some("decision"));
-        let reached = name.map(|what| steps::Step { machine: index, place: Place::Daemon, what });
-        let is_trapped = reached.and_then(|reached| self.reach(reached, what.is_none())).is_some();
+        let reached = name.map(|what| steps::Step {
+            machine: index,
+            place: Place::Daemon,
+            what,
+        });
+        let is_trapped = reached
+            .and_then(|reached| self.reach(reached, what.is_none()))
+            .is_some();
         if !is_trapped && self.take_stall(index, false, what.is_some()).is_none() {
             return Some(step);
         }
@@ -171,9 +190,13 @@ impl World {
     fn read_guard(&mut self, index: usize) {
         let local = self.local(index);
         while let Some(reports) = self.daemon_mut(index).reports.pop_front() {
-            let Daemon { supervisor, core, .. } = self.daemon_mut(index);
-            let inputs: Vec<Input> =
-                reports.iter().flat_map(|report| supervisor.handle_report(report, core)).collect();
+            let Daemon {
+                supervisor, core, ..
+            } = self.daemon_mut(index);
+            let inputs: Vec<Input> = reports
+                .iter()
+                .flat_map(|report| supervisor.handle_report(report, core))
+                .collect();
             for input in inputs {
                 self.record(index, input);
             }
@@ -187,7 +210,8 @@ impl World {
 
     fn read_peers(&mut self, index: usize) {
         while let Some((datagram, arrived_at)) = self.daemon_mut(index).datagrams.pop_front() {
-            if let Some(input) = self.receive(index, &datagram, self.local(index).since(arrived_at)) {
+            if let Some(input) = self.receive(index, &datagram, self.local(index).since(arrived_at))
+            {
                 self.record(index, input);
             }
         }
@@ -201,9 +225,14 @@ impl World {
         self.report_synced(index);
     }
 
-    /// The coming decision has the same outputs as one that skips no VIP. A pause of no length only wakes all of them.
+    /// The coming decision has the same outputs as one that skips no VIP. A pause of no length only
+    /// wakes all of them.
     fn check_skipped_vips(&mut self, index: usize) {
-        let Some(daemon) = self.machines[index].daemon.as_ref().filter(|_| self.checks_skipped_vips) else {
+        let Some(daemon) = self.machines[index]
+            .daemon
+            .as_ref()
+            .filter(|_| self.checks_skipped_vips)
+        else {
             return;
         };
         let now = daemon.round.woke_at();
@@ -216,7 +245,10 @@ impl World {
             std::iter::from_fn(|| core.poll_output()).collect::<Vec<_>>()
         });
         if usual != complete {
-            let text = format!("n{} skips a VIP: {usual:?} instead of {complete:?}", index + 1);
+            let text = format!(
+                "n{} skips a VIP: {usual:?} instead of {complete:?}",
+                index + 1
+            );
             self.invariants.report(self.now, text);
         }
     }
@@ -229,9 +261,12 @@ impl World {
             Action::KillHung | Action::KillOutdated => {
                 (daemon.guard, daemon.guard_lost) = (None, false);
                 daemon.reports.clear();
-                self.trace.note(self.now, || format!("n{} gives its guard up", index + 1));
+                self.trace
+                    .note(self.now, || format!("n{} gives its guard up", index + 1));
                 if action == Action::KillHung {
-                    self.with_invariants(|invariants, world| invariants.check_hung_guard(world, index));
+                    self.with_invariants(|invariants, world| {
+                        invariants.check_hung_guard(world, index)
+                    });
                 }
                 self.machines[index].guard = None;
             }
@@ -267,7 +302,10 @@ impl World {
             delay += self.random.up_to(self.wake_up_delay);
         }
         let at = self.machines[index].clock.global(deadline).max(self.now) + delay;
-        if self.machines[index].daemon_wakes_at.is_none_or(|known| at < known || known < self.now) {
+        if self.machines[index]
+            .daemon_wakes_at
+            .is_none_or(|known| at < known || known < self.now)
+        {
             self.machines[index].daemon_wakes_at = Some(at);
             self.schedule_at(at, Event::WakeDaemon(index));
         }
@@ -281,8 +319,15 @@ impl World {
         let me = self.daemon_mut(index).incarnation;
         match &*datagram.payload {
             Payload::Guard { id, resignation } => {
-                if self.daemon_mut(index).replay_filter.accepts_guard(from, *id) {
-                    return Some(Input::GuardResigned { of: member(from), resignation: *resignation });
+                if self
+                    .daemon_mut(index)
+                    .replay_filter
+                    .accepts_guard(from, *id)
+                {
+                    return Some(Input::GuardResigned {
+                        of: member(from),
+                        resignation: *resignation,
+                    });
                 }
             }
             Payload::Challenge => {
@@ -291,7 +336,11 @@ impl World {
                 }
             }
             Payload::Proof => {
-                if self.daemon_mut(index).replay_filter.record_proof(from, sender, datagram.counter) {
+                if self
+                    .daemon_mut(index)
+                    .replay_filter
+                    .record_proof(from, sender, datagram.counter)
+                {
                     let local = self.local(index);
                     let advertisement = self.daemon_mut(index).core.introduce(local);
                     self.carry_out(index, Output::Advertise(advertisement));
@@ -307,7 +356,9 @@ impl World {
                     }
                     Verdict::Accepted => {
                         if let Message::Advertisement(advertisement) = message {
-                            daemon.replay_filter.record_guard(from, process_number(advertisement.guard));
+                            daemon
+                                .replay_filter
+                                .record_guard(from, process_number(advertisement.guard));
                         }
                         return Some(Input::Received {
                             from: member(from),
@@ -332,8 +383,12 @@ impl World {
         let machine = &mut self.machines[index];
         (machine.node, machine.config) = machine.file.clone();
         let settings = settings(index, machines, &machine.node, machine.config, &self.common);
-        let Some(daemon) = &mut machine.daemon else { return };
-        self.trace.note(self.now, || format!("n{} reloads its configuration", index + 1));
+        let Some(daemon) = &mut machine.daemon else {
+            return;
+        };
+        self.trace.note(self.now, || {
+            format!("n{} reloads its configuration", index + 1)
+        });
         daemon.core.reload(settings, local);
         daemon.supervisor.reload(&daemon.core, false);
         self.schedule_publication(index);
@@ -344,13 +399,20 @@ impl World {
     /// A new daemon takes over from a running one, with its sockets. It replaces the guard.
     pub(crate) fn upgrade(&mut self, index: usize) {
         let (local, machine) = (self.local(index), &self.machines[index]);
-        let is_at_rest =
-            |old: &Daemon| old.core.can_save(local) && old.supervisor.is_at_rest() && !old.is_stopping;
+        let is_at_rest = |old: &Daemon| {
+            old.core.can_save(local) && old.supervisor.is_at_rest() && !old.is_stopping
+        };
         if !machine.daemon_runs() || !machine.daemon.as_ref().is_some_and(is_at_rest) {
             return;
         }
         let mut core = Core::new(
-            settings(index, self.machines.len(), &machine.node, machine.config, &self.common),
+            settings(
+                index,
+                self.machines.len(),
+                &machine.node,
+                machine.config,
+                &self.common,
+            ),
             local,
         );
         let state = self.daemon_mut(index).core.save(local);
@@ -363,18 +425,38 @@ impl World {
             let message = Message::Advertisement(member.advertisement().clone());
             let (address, incarnation) = (member.address(), member.incarnation());
             (
-                Input::Received { from, address, incarnation, message, age: Duration::ZERO },
+                Input::Received {
+                    from,
+                    address,
+                    incarnation,
+                    message,
+                    age: Duration::ZERO,
+                },
                 member.last_seen_at(),
             )
         });
         let overrides = daemon.core.overrides().iter();
-        let overrides = overrides
-            .map(|(target, entry)| (Input::Override { target: target.clone(), entry: *entry }, local));
-        core.record(Input::Listening { service: SERVICE_ID, listening: true }, local);
+        let overrides = overrides.map(|(target, entry)| {
+            (
+                Input::Override {
+                    target: target.clone(),
+                    entry: *entry,
+                },
+                local,
+            )
+        });
+        core.record(
+            Input::Listening {
+                service: SERVICE_ID,
+                listening: true,
+            },
+            local,
+        );
         core.restore(&state, members.chain(overrides).collect(), local);
         daemon.supervisor = Supervisor::new(&core);
         daemon.supervisor.take_over(&core, local);
-        (daemon.core, daemon.round, daemon.guard, daemon.guard_lost) = (core, Round::default(), None, false);
+        (daemon.core, daemon.round, daemon.guard, daemon.guard_lost) =
+            (core, Round::default(), None, false);
         (daemon.path_checks, daemon.reports, daemon.orders) = Default::default();
         self.report_host(index);
         self.read_entries_again(index);
@@ -383,10 +465,18 @@ impl World {
 
     /// The daemon's process ends. Its guard notices that the channel closes.
     pub(crate) fn end_daemon(&mut self, index: usize) {
-        if let Some(guard) = self.machines[index].daemon.take().and_then(|daemon| daemon.guard) {
+        if let Some(guard) = self.machines[index]
+            .daemon
+            .take()
+            .and_then(|daemon| daemon.guard)
+        {
             self.schedule_in(
                 CHANNEL_DELAY,
-                Event::Channel { machine: index, guard, event: guard::Event::DaemonEnded },
+                Event::Channel {
+                    machine: index,
+                    guard,
+                    event: guard::Event::DaemonEnded,
+                },
             );
         }
     }

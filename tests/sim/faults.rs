@@ -5,7 +5,9 @@ use std::time::Duration;
 use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
 
 use crate::kernel::Request;
-use crate::machine::{Common, Node, PathFaults, SERVICE, backend_name, member, node_name, vip_name};
+use crate::machine::{
+    Common, Node, PathFaults, SERVICE, backend_name, member, node_name, vip_name,
+};
 use crate::network::Quality;
 use crate::random::Random;
 use crate::world::CLIENTS;
@@ -118,7 +120,8 @@ pub(crate) enum Fault {
         machine: usize,
         runs: bool,
     },
-    /// Changes the configuration file, for the next start or reload. Equal settings have the same number.
+    /// Changes the configuration file, for the next start or reload. Equal settings have the same
+    /// number.
     Configure {
         machine: usize,
         node: Node,
@@ -180,10 +183,14 @@ impl Faults {
             network.jitter = random.pick(&[Duration::from_micros(100), Duration::from_millis(2)]);
         }
         let drift = random.pick(&[0, 50, 500, 30_000]);
-        let clock_rates = nodes.iter().map(|_| random.below(2 * drift + 1) as i32 - drift as i32).collect();
+        let clock_rates = nodes
+            .iter()
+            .map(|_| random.below(2 * drift + 1) as i32 - drift as i32)
+            .collect();
         let wake_up_delay = Duration::from_millis(random.pick(&[0, 0, 5, 40, 120]));
-        let heal_at =
-            random.between(Duration::from_secs(2), Duration::from_secs(8)).max(common.interval * 20);
+        let heal_at = random
+            .between(Duration::from_secs(2), Duration::from_secs(8))
+            .max(common.interval * 20);
         let mut events = Vec::new();
         // Several faults of few kinds find more than one fault of every kind.
         let kinds: Vec<usize> = (0..=random.below(4)).map(|_| random.below(KINDS)).collect();
@@ -193,24 +200,53 @@ impl Faults {
         }
         events.sort_by_key(|(at, _)| *at);
         let some_stay_off = random.coin();
-        let mut stay_off: Vec<bool> = nodes.iter().map(|_| some_stay_off && random.below(3) == 0).collect();
+        let mut stay_off: Vec<bool> = nodes
+            .iter()
+            .map(|_| some_stay_off && random.below(3) == 0)
+            .collect();
         if stay_off.iter().all(|off| *off) {
             stay_off[0] = false;
         }
-        Self { network, clock_rates, wake_up_delay, events, heal_at, stay_off }
+        Self {
+            network,
+            clock_rates,
+            wake_up_delay,
+            events,
+            heal_at,
+            stay_off,
+        }
     }
 
-    /// Adds what concerns gossip: commands, gossip threads that die, and a node with another configuration.
-    pub(crate) fn add_gossip_faults(&mut self, random: &mut Random, nodes: &[Node], common: &Common) {
+    /// Adds what concerns gossip: commands, gossip threads that die, and a node with another
+    /// configuration.
+    pub(crate) fn add_gossip_faults(
+        &mut self,
+        random: &mut Random,
+        nodes: &[Node],
+        common: &Common,
+    ) {
         let end = self.heal_at;
-        self.events.extend(draw_commands(random, nodes.len(), common, end));
+        self.events
+            .extend(draw_commands(random, nodes.len(), common, end));
         for machine in 0..nodes.len() {
             if random.below(8) > 0 {
                 continue;
             }
             let at = random.up_to(end);
-            self.events.push((at, Fault::Gossip { machine, runs: false }));
-            self.events.push((at + random.up_to(end), Fault::Gossip { machine, runs: true }));
+            self.events.push((
+                at,
+                Fault::Gossip {
+                    machine,
+                    runs: false,
+                },
+            ));
+            self.events.push((
+                at + random.up_to(end),
+                Fault::Gossip {
+                    machine,
+                    runs: true,
+                },
+            ));
         }
         if random.below(4) == 0 {
             let machine = random.below(nodes.len());
@@ -220,17 +256,41 @@ impl Faults {
         self.sort_events();
     }
 
-    /// Restarts a node quickly with another configuration, and sometimes later with the first one again.
+    /// Restarts a node quickly with another configuration, and sometimes later with the first one
+    /// again.
     fn add_restarts(&mut self, machine: usize, at: Duration, random: &mut Random, nodes: &[Node]) {
         let before = &nodes[machine];
         let base_priority = 90 + random.below(20) as u8;
-        let other = Node { base_priority, preempt: before.preempt, ..draw_weights(before, random) };
+        let other = Node {
+            base_priority,
+            preempt: before.preempt,
+            ..draw_weights(before, random)
+        };
         let mut restart = |at: Duration, node: Node, config: u64| {
             let terminate = random.coin();
-            let kill = Fault::Kill { machine, daemon: true, guard: false };
-            self.events.push((at, Fault::Configure { machine, node, config }));
-            self.events.push((at, if terminate { Fault::Terminate(machine) } else { kill }));
-            let started_at = at + random.between(Duration::from_millis(5), Duration::from_millis(700));
+            let kill = Fault::Kill {
+                machine,
+                daemon: true,
+                guard: false,
+            };
+            self.events.push((
+                at,
+                Fault::Configure {
+                    machine,
+                    node,
+                    config,
+                },
+            ));
+            self.events.push((
+                at,
+                if terminate {
+                    Fault::Terminate(machine)
+                } else {
+                    kill
+                },
+            ));
+            let started_at =
+                at + random.between(Duration::from_millis(5), Duration::from_millis(700));
             self.events.push((started_at, Fault::Start(machine)));
             started_at
         };
@@ -240,7 +300,8 @@ impl Faults {
         }
     }
 
-    /// Adds reloads: with the same configuration, with another one, or with another one and later the first again.
+    /// Adds reloads: with the same configuration, with another one, or with another one and later
+    /// the first again.
     pub(crate) fn add_reloads(&mut self, random: &mut Random, nodes: &[Node]) {
         for config in 2..2 + random.below(3) as u64 {
             let machine = random.below(nodes.len());
@@ -248,9 +309,20 @@ impl Faults {
             let base_priority = 90 + random.below(20) as u8;
             let base_priority = random.pick(&[before.base_priority, base_priority]);
             let preempt = random.coin();
-            let other = Node { base_priority, preempt, ..draw_weights(before, random) };
+            let other = Node {
+                base_priority,
+                preempt,
+                ..draw_weights(before, random)
+            };
             let mut reload = |at: Duration, node: Node, config: u64| {
-                self.events.push((at, Fault::Configure { machine, node, config }));
+                self.events.push((
+                    at,
+                    Fault::Configure {
+                        machine,
+                        node,
+                        config,
+                    },
+                ));
                 self.events.push((at, Fault::Reload(machine)));
             };
             match random.below(4) {
@@ -268,7 +340,10 @@ impl Faults {
     /// Adds upgrades of some daemons.
     pub(crate) fn add_upgrades(&mut self, random: &mut Random, nodes: usize) {
         for _ in 0..random.below(4) {
-            self.events.push((random.up_to(self.heal_at), Fault::Upgrade(random.below(nodes))));
+            self.events.push((
+                random.up_to(self.heal_at),
+                Fault::Upgrade(random.below(nodes)),
+            ));
         }
         self.sort_events();
     }
@@ -276,10 +351,21 @@ impl Faults {
     /// Adds firewalls that let path checks fail until everything is healed.
     pub(crate) fn add_path_faults(&mut self, random: &mut Random, nodes: usize) {
         for _ in 0..random.below(3) {
-            let (as_holder, ports, as_checker) = (random.below(4) > 0, random.coin(), random.below(4) == 0);
-            let faults = PathFaults { as_holder, ports, as_checker, has_no_results: false };
-            self.events
-                .push((random.up_to(self.heal_at), Fault::Paths { machine: random.below(nodes), faults }));
+            let (as_holder, ports, as_checker) =
+                (random.below(4) > 0, random.coin(), random.below(4) == 0);
+            let faults = PathFaults {
+                as_holder,
+                ports,
+                as_checker,
+                has_no_results: false,
+            };
+            self.events.push((
+                random.up_to(self.heal_at),
+                Fault::Paths {
+                    machine: random.below(nodes),
+                    faults,
+                },
+            ));
         }
         self.sort_events();
     }
@@ -289,17 +375,32 @@ impl Faults {
         for machine in 0..nodes {
             if random.coin() {
                 let at = random.up_to(self.heal_at);
-                self.events.push((at, Fault::Neighbours { machine, reached: false }));
+                self.events.push((
+                    at,
+                    Fault::Neighbours {
+                        machine,
+                        reached: false,
+                    },
+                ));
                 let ends_at = at + random.up_to(self.heal_at);
-                self.events.push((ends_at, Fault::Neighbours { machine, reached: true }));
+                self.events.push((
+                    ends_at,
+                    Fault::Neighbours {
+                        machine,
+                        reached: true,
+                    },
+                ));
             }
         }
         self.sort_events();
     }
 
-    /// Adds slow, busy and refusing kernels, and stalls. They matter while a VIP moves, so the likely holder fails meanwhile.
+    /// Adds slow, busy and refusing kernels, and stalls. They matter while a VIP moves, so the
+    /// likely holder fails meanwhile.
     pub(crate) fn add_guard_faults(&mut self, random: &mut Random, nodes: &[Node]) {
-        let best = (0..nodes.len()).max_by_key(|machine| nodes[*machine].base_priority).unwrap_or(0);
+        let best = (0..nodes.len())
+            .max_by_key(|machine| nodes[*machine].base_priority)
+            .unwrap_or(0);
         for _ in 0..=random.below(2) {
             let (at, kind) = (random.up_to(self.heal_at), random.below(6));
             let ends_at = at + random.up_to(Duration::from_secs(3));
@@ -316,9 +417,26 @@ impl Faults {
             for _ in 0..=random.below(2) {
                 let (begin, end) = match random.below(5) {
                     0 => (Fault::Terminate(machine), Fault::Start(machine)),
-                    1 => (Fault::Kill { machine, daemon: true, guard: false }, Fault::Start(machine)),
-                    2 => (Fault::Kill { machine, daemon: false, guard: true }, Fault::Start(machine)),
-                    _ => (Fault::Link { machine, up: false }, Fault::Link { machine, up: true }),
+                    1 => (
+                        Fault::Kill {
+                            machine,
+                            daemon: true,
+                            guard: false,
+                        },
+                        Fault::Start(machine),
+                    ),
+                    2 => (
+                        Fault::Kill {
+                            machine,
+                            daemon: false,
+                            guard: true,
+                        },
+                        Fault::Start(machine),
+                    ),
+                    _ => (
+                        Fault::Link { machine, up: false },
+                        Fault::Link { machine, up: true },
+                    ),
                 };
                 for fault in [begin, end] {
                     at += random.up_to(Duration::from_secs(1));
@@ -335,7 +453,8 @@ impl Faults {
         for machine in 0..nodes {
             if random.below(3) > 0 {
                 let guard = random.below(4) > 0;
-                self.events.extend(draw_stalls(random, machine, guard, longest, self.heal_at));
+                self.events
+                    .extend(draw_stalls(random, machine, guard, longest, self.heal_at));
             }
         }
         self.sort_events();
@@ -350,7 +469,10 @@ impl Faults {
     pub(crate) fn overrides_expire_after(&self) -> Duration {
         let mut last = Duration::ZERO;
         for (at, fault) in &self.events {
-            if let Fault::Command(OperatorCommand { lasting: Some(lasting), .. }) = fault
+            if let Fault::Command(OperatorCommand {
+                lasting: Some(lasting),
+                ..
+            }) = fault
                 && *lasting <= SHORT_OVERRIDE
             {
                 last = last.max(*at + *lasting + CLOCK_DIFFERENCE);
@@ -360,7 +482,8 @@ impl Faults {
     }
 }
 
-/// Stalls of a daemon until `end`, and perhaps of its guard. They last from two ninths of `longest` to all of it, with 0.1 to 0.6 s in between.
+/// Stalls of a daemon until `end`, and perhaps of its guard. They last from two ninths of `longest`
+/// to all of it, with 0.1 to 0.6 s in between.
 pub(crate) fn draw_stalls(
     random: &mut Random,
     machine: usize,
@@ -371,7 +494,14 @@ pub(crate) fn draw_stalls(
     let (mut at, mut events) = (Duration::ZERO, Vec::new());
     while at < end {
         at += random.between(Duration::from_millis(100), Duration::from_millis(600));
-        events.push((at, Fault::Stop { machine, daemon: true, guard }));
+        events.push((
+            at,
+            Fault::Stop {
+                machine,
+                daemon: true,
+                guard,
+            },
+        ));
         at += random.between(longest * 2 / 9, longest);
         events.push((at, Fault::Continue(machine)));
     }
@@ -381,8 +511,14 @@ pub(crate) fn draw_stalls(
 /// The same node with other weights.
 fn draw_weights(node: &Node, random: &mut Random) -> Node {
     Node {
-        service: node.service.and_then(|_| random.pick(&[None, Some(0), Some(-30), Some(20)])),
-        checks: node.checks.iter().map(|(_, reverse)| (random.pick(&[0, -15, 7]), *reverse)).collect(),
+        service: node
+            .service
+            .and_then(|_| random.pick(&[None, Some(0), Some(-30), Some(20)])),
+        checks: node
+            .checks
+            .iter()
+            .map(|(_, reverse)| (random.pick(&[0, -15, 7]), *reverse))
+            .collect(),
         ..*node
     }
 }
@@ -404,7 +540,18 @@ fn draw_fault(
         0 => {
             let from = random.below(nodes.len() + CLIENTS);
             let to = random.below(nodes.len() + CLIENTS);
-            (Fault::Cut { from, to, cut: true }, Fault::Cut { from, to, cut: false })
+            (
+                Fault::Cut {
+                    from,
+                    to,
+                    cut: true,
+                },
+                Fault::Cut {
+                    from,
+                    to,
+                    cut: false,
+                },
+            )
         }
         1 => {
             let groups = 2 + random.below(2);
@@ -413,41 +560,108 @@ fn draw_fault(
             for _ in 0..CLIENTS {
                 group_of.push(group_of[random.below(nodes.len())]);
             }
-            (Fault::Partition(group_of), Fault::Partition(vec![0; nodes.len() + CLIENTS]))
+            (
+                Fault::Partition(group_of),
+                Fault::Partition(vec![0; nodes.len() + CLIENTS]),
+            )
         }
         2 => {
             let daemon = random.coin();
             let guard = !daemon || random.coin();
-            (Fault::Stop { machine, daemon, guard }, Fault::Continue(machine))
+            (
+                Fault::Stop {
+                    machine,
+                    daemon,
+                    guard,
+                },
+                Fault::Continue(machine),
+            )
         }
-        3 => (Fault::Pause { machine, clock_stands: random.coin() }, Fault::Resume(machine)),
-        4 => (Fault::Kill { machine, daemon: true, guard: false }, Fault::Start(machine)),
-        5 => (Fault::Kill { machine, daemon: random.coin(), guard: true }, Fault::Start(machine)),
+        3 => (
+            Fault::Pause {
+                machine,
+                clock_stands: random.coin(),
+            },
+            Fault::Resume(machine),
+        ),
+        4 => (
+            Fault::Kill {
+                machine,
+                daemon: true,
+                guard: false,
+            },
+            Fault::Start(machine),
+        ),
+        5 => (
+            Fault::Kill {
+                machine,
+                daemon: random.coin(),
+                guard: true,
+            },
+            Fault::Start(machine),
+        ),
         6 => (Fault::PowerOff(machine), Fault::Start(machine)),
         7 => (Fault::Terminate(machine), Fault::Start(machine)),
-        8 => (Fault::Link { machine, up: false }, Fault::Link { machine, up: true }),
+        8 => (
+            Fault::Link { machine, up: false },
+            Fault::Link { machine, up: true },
+        ),
         9 if !nodes[machine].checks.is_empty() => {
             let check = random.below(nodes[machine].checks.len());
             let succeeds = random.coin();
-            (Fault::Check { machine, check, succeeds: false }, Fault::Check { machine, check, succeeds })
+            (
+                Fault::Check {
+                    machine,
+                    check,
+                    succeeds: false,
+                },
+                Fault::Check {
+                    machine,
+                    check,
+                    succeeds,
+                },
+            )
         }
         10 if common.backends > 0 => {
             let backend = random.below(common.backends);
             if random.coin() {
-                (Fault::Backend { backend, works: false }, Fault::Backend { backend, works: true })
+                (
+                    Fault::Backend {
+                        backend,
+                        works: false,
+                    },
+                    Fault::Backend {
+                        backend,
+                        works: true,
+                    },
+                )
             } else {
                 let reaches = random.coin();
                 (
-                    Fault::Reach { machine, backend, reaches: false },
-                    Fault::Reach { machine, backend, reaches },
+                    Fault::Reach {
+                        machine,
+                        backend,
+                        reaches: false,
+                    },
+                    Fault::Reach {
+                        machine,
+                        backend,
+                        reaches,
+                    },
                 )
             }
         }
         11 if common.backends > 0 => {
             let backend = random.below(common.backends);
-            (Fault::ConnectFailed { machine, backend }, Fault::ConnectFailed { machine, backend })
+            (
+                Fault::ConnectFailed { machine, backend },
+                Fault::ConnectFailed { machine, backend },
+            )
         }
-        _ => (Fault::RemoveAddresses(machine), Fault::RemoveAddresses(machine)),
+        _ => (
+            Fault::RemoveAddresses(machine),
+            Fault::RemoveAddresses(machine),
+        ),
     };
     events.push((at, begin));
     if ends_at < end {
@@ -460,16 +674,40 @@ fn draw_guard_fault(kind: usize, machine: usize, random: &mut Random) -> (Fault,
     match kind {
         0 => {
             let delay = Duration::from_millis(random.pick(&[5, 30, 150, 600]));
-            (Fault::SlowKernel { machine, delay }, Some(Fault::SlowKernel { machine, delay: Duration::ZERO }))
+            (
+                Fault::SlowKernel { machine, delay },
+                Some(Fault::SlowKernel {
+                    machine,
+                    delay: Duration::ZERO,
+                }),
+            )
         }
         1 => {
             let packet_time = Duration::from_micros(random.pick(&[20, 200]));
-            (Fault::Busy { machine, packet_time }, Some(Fault::Busy { machine, packet_time: Duration::ZERO }))
+            (
+                Fault::Busy {
+                    machine,
+                    packet_time,
+                },
+                Some(Fault::Busy {
+                    machine,
+                    packet_time: Duration::ZERO,
+                }),
+            )
         }
         2 => {
-            let request =
-                Some(random.pick(&[Request::AddAddress, Request::RemoveAddress, Request::MoveRules]));
-            (Fault::Refuse { machine, request }, Some(Fault::Refuse { machine, request: None }))
+            let request = Some(random.pick(&[
+                Request::AddAddress,
+                Request::RemoveAddress,
+                Request::MoveRules,
+            ]));
+            (
+                Fault::Refuse { machine, request },
+                Some(Fault::Refuse {
+                    machine,
+                    request: None,
+                }),
+            )
         }
         _ => {
             let (counts_all, longest) = (random.below(4) == 0, random.pick(&[150, 1500, 3500]));
@@ -495,8 +733,9 @@ fn draw_commands(
 ) -> Vec<(Duration, Fault)> {
     let mut commands = Vec::new();
     // Few targets, so that several commands change the same one.
-    let targets: Vec<(OverrideTarget, OverrideValue)> =
-        (0..=random.below(3)).map(|_| draw_target(random, nodes, common)).collect();
+    let targets: Vec<(OverrideTarget, OverrideValue)> = (0..=random.below(3))
+        .map(|_| draw_target(random, nodes, common))
+        .collect();
     for _ in 0..random.below(8) {
         let at = random.up_to(end);
         let (target, example) = targets[random.below(targets.len())].clone();
@@ -507,22 +746,41 @@ fn draw_commands(
             _ => None,
         };
         let machine = random.below(nodes);
-        let command = OperatorCommand { machine, target: target.clone(), value, lasting };
+        let command = OperatorCommand {
+            machine,
+            target: target.clone(),
+            value,
+            lasting,
+        };
         commands.push((at, Fault::Command(command)));
         if random.below(4) == 0 {
             // At the same time on another node, mostly with another value.
             let value = draw_value(example, random, nodes);
             let machine = random.below(nodes);
-            commands.push((at, Fault::Command(OperatorCommand { machine, target, value, lasting: None })));
+            commands.push((
+                at,
+                Fault::Command(OperatorCommand {
+                    machine,
+                    target,
+                    value,
+                    lasting: None,
+                }),
+            ));
         }
     }
     commands
 }
 
 /// A target, and an example of the values that it can have.
-fn draw_target(random: &mut Random, nodes: usize, common: &Common) -> (OverrideTarget, OverrideValue) {
+fn draw_target(
+    random: &mut Random,
+    nodes: usize,
+    common: &Common,
+) -> (OverrideTarget, OverrideValue) {
     let state = OverrideValue::State(AdminState::Drain);
-    let node = OverrideTarget::Node { node: node_name(random.below(nodes)) };
+    let node = OverrideTarget::Node {
+        node: node_name(random.below(nodes)),
+    };
     let backend = backend_name(random.below(common.backends));
     match random.below(if common.backends > 0 { 6 } else { 3 }) {
         0 | 1 => (node, state),
@@ -531,17 +789,31 @@ fn draw_target(random: &mut Random, nodes: usize, common: &Common) -> (OverrideT
             (OverrideTarget::Vip { vip }, OverrideValue::Holder(None))
         }
         3 => (OverrideTarget::Everywhere { backend }, state),
-        4 => (OverrideTarget::Backend { service: SERVICE.into(), backend }, OverrideValue::Weight(None)),
-        _ => (OverrideTarget::Backend { service: SERVICE.into(), backend }, state),
+        4 => (
+            OverrideTarget::Backend {
+                service: SERVICE.into(),
+                backend,
+            },
+            OverrideValue::Weight(None),
+        ),
+        _ => (
+            OverrideTarget::Backend {
+                service: SERVICE.into(),
+                backend,
+            },
+            state,
+        ),
     }
 }
 
 /// A value of the same kind.
 fn draw_value(example: OverrideValue, random: &mut Random, nodes: usize) -> OverrideValue {
     match example {
-        OverrideValue::State(_) => {
-            OverrideValue::State(random.pick(&[AdminState::Drain, AdminState::Maint, AdminState::Ready]))
-        }
+        OverrideValue::State(_) => OverrideValue::State(random.pick(&[
+            AdminState::Drain,
+            AdminState::Maint,
+            AdminState::Ready,
+        ])),
         OverrideValue::Weight(_) => OverrideValue::Weight(random.pick(&[None, Some(0), Some(256)])),
         OverrideValue::Holder(_) => {
             let to = member(random.below(nodes));

@@ -1,9 +1,9 @@
-//! Gossip: every node publishes its health checks and the operator overrides, and they reach the others late, in any
-//! order and through third nodes.
+//! Gossip: every node publishes its health checks and the operator overrides, and they reach the
+//! others late, in any order and through third nodes.
 //!
-//! A round has three messages, as in chitchat: a request, the reply with everything that the other node knows, and the
-//! rest, if the other node lacks something. So nothing spreads between two nodes of which one can't receive the other.
-//! The reading of the entries works like the driver's.
+//! A round has three messages, as in chitchat: a request, the reply with everything that the other
+//! node knows, and the rest, if the other node lacks something. So nothing spreads between two
+//! nodes of which one can't receive the other. The reading of the entries works like the driver's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,19 +65,38 @@ pub(crate) enum GossipMessage {
 
 impl Entry {
     fn is_newer_than(&self, other: Option<&Self>) -> bool {
-        other.is_none_or(|other| (self.incarnation, self.version) > (other.incarnation, other.version))
+        other.is_none_or(|other| {
+            (self.incarnation, self.version) > (other.incarnation, other.version)
+        })
     }
 }
 
 impl PublishedState {
     fn of(index: usize, daemon: &Daemon, config: u64) -> Self {
         let service = daemon.core.services().first();
-        let verdicts = service.map(|s| s.backends().iter().map(|b| b.views().get(member(index))).collect());
+        let verdicts = service.map(|s| {
+            s.backends()
+                .iter()
+                .map(|b| b.views().get(member(index)))
+                .collect()
+        });
         let overrides = daemon.core.overrides().iter();
         // Other machines can't use this machine's monotonic time.
-        let overrides =
-            overrides.map(|(target, entry)| (target.clone(), Override { expires_at: None, ..*entry }));
-        Self { left: false, config, verdicts, overrides: overrides.collect() }
+        let overrides = overrides.map(|(target, entry)| {
+            (
+                target.clone(),
+                Override {
+                    expires_at: None,
+                    ..*entry
+                },
+            )
+        });
+        Self {
+            left: false,
+            config,
+            verdicts,
+            overrides: overrides.collect(),
+        }
     }
 }
 
@@ -102,43 +121,74 @@ impl Gossip {
 /// Sending and receiving.
 impl World {
     pub(crate) fn start_gossip(&mut self, index: usize) {
-        let Some(interval) = self.common.gossip else { return };
-        let Some(daemon) = &self.machines[index].daemon else { return };
+        let Some(interval) = self.common.gossip else {
+            return;
+        };
+        let Some(daemon) = &self.machines[index].daemon else {
+            return;
+        };
         let incarnation = daemon.incarnation;
         self.update_own_entry(index);
         let delay = self.gossip_random.up_to(interval);
-        self.schedule_in(delay, Event::GossipRound { machine: index, incarnation });
+        self.schedule_in(
+            delay,
+            Event::GossipRound {
+                machine: index,
+                incarnation,
+            },
+        );
     }
 
     /// Publishes a daemon's state soon, because it may have changed. At most once per interval.
     pub(crate) fn schedule_publication(&mut self, index: usize) {
-        let Some(interval) = self.common.gossip else { return };
+        let Some(interval) = self.common.gossip else {
+            return;
+        };
         let now = self.now;
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         if !std::mem::replace(&mut daemon.gossip.is_publication_scheduled, true) {
             let incarnation = daemon.incarnation;
             let at = (daemon.gossip.published_at + interval).max(now);
             let delay = self.gossip_random.up_to(DELAY);
-            self.schedule_at(at + delay, Event::PublishState { machine: index, incarnation });
+            self.schedule_at(
+                at + delay,
+                Event::PublishState {
+                    machine: index,
+                    incarnation,
+                },
+            );
         }
     }
 
     /// Sends a request to one of the live nodes and to one of the dead ones.
     pub(crate) fn gossip(&mut self, index: usize, incarnation: u64) {
-        let Some(interval) = self.common.gossip else { return };
+        let Some(interval) = self.common.gossip else {
+            return;
+        };
         if !self.has_incarnation(index, incarnation) {
             return;
         }
-        self.schedule_in(interval, Event::GossipRound { machine: index, incarnation });
+        self.schedule_in(
+            interval,
+            Event::GossipRound {
+                machine: index,
+                incarnation,
+            },
+        );
         if !self.gossip_runs(index) {
             return;
         }
         let now = self.now;
-        let Some(daemon) = &self.machines[index].daemon else { return };
+        let Some(daemon) = &self.machines[index].daemon else {
+            return;
+        };
         let last_seen_at = &daemon.gossip.last_seen_at;
         let is_live = |other: &usize| now.since(last_seen_at[*other]) < interval * DEAD_AFTER;
-        let (live, dead): (Vec<usize>, Vec<usize>) =
-            (0..last_seen_at.len()).filter(|other| *other != index).partition(is_live);
+        let (live, dead): (Vec<usize>, Vec<usize>) = (0..last_seen_at.len())
+            .filter(|other| *other != index)
+            .partition(is_live);
         for others in [live, dead].iter().filter(|others| !others.is_empty()) {
             let to = self.gossip_random.pick(others);
             self.send_gossip(index, to, &GossipMessage::Request);
@@ -152,35 +202,62 @@ impl World {
         }
         if !self.gossip_runs(index) {
             let interval = self.common.gossip.unwrap_or_default();
-            return self.schedule_in(interval, Event::PublishState { machine: index, incarnation });
+            return self.schedule_in(
+                interval,
+                Event::PublishState {
+                    machine: index,
+                    incarnation,
+                },
+            );
         }
         if self.update_own_entry(index) {
-            (0..self.machines.len()).for_each(|to| self.send_gossip(index, to, &GossipMessage::Request));
+            (0..self.machines.len())
+                .for_each(|to| self.send_gossip(index, to, &GossipMessage::Request));
         }
     }
 
     /// Returns whether the state has changed.
     fn update_own_entry(&mut self, index: usize) -> bool {
         let (now, config) = (self.now, self.machines[index].config);
-        let Some(daemon) = &mut self.machines[index].daemon else { return false };
-        (daemon.gossip.is_publication_scheduled, daemon.gossip.published_at) = (false, now);
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return false;
+        };
+        (
+            daemon.gossip.is_publication_scheduled,
+            daemon.gossip.published_at,
+        ) = (false, now);
         let state = PublishedState::of(index, daemon, config);
         let own = daemon.gossip.entries[index].as_ref();
         if own.is_some_and(|own| *own.state == state) {
             return false;
         }
         let (incarnation, version) = (daemon.incarnation, own.map_or(1, |own| own.version + 1));
-        daemon.gossip.entries[index] = Some(Entry { incarnation, version, state: Arc::new(state) });
+        daemon.gossip.entries[index] = Some(Entry {
+            incarnation,
+            version,
+            state: Arc::new(state),
+        });
         true
     }
 
     /// A daemon that stops sends its last state to all nodes that it reaches.
     pub(crate) fn leave_gossip(&mut self, index: usize) {
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
-        let Some(own) = daemon.gossip.entries[index].clone() else { return };
-        let state = PublishedState { left: true, ..PublishedState::of(index, daemon, own.state.config) };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
+        let Some(own) = daemon.gossip.entries[index].clone() else {
+            return;
+        };
+        let state = PublishedState {
+            left: true,
+            ..PublishedState::of(index, daemon, own.state.config)
+        };
         let version = own.version + 1;
-        daemon.gossip.entries[index] = Some(Entry { version, state: Arc::new(state), ..own });
+        daemon.gossip.entries[index] = Some(Entry {
+            version,
+            state: Arc::new(state),
+            ..own
+        });
         let entries = daemon.gossip.all_entries();
         if self.gossip_runs(index) {
             for to in 0..self.machines.len() {
@@ -191,9 +268,12 @@ impl World {
         }
     }
 
-    /// Stops or starts the gossip thread. A new thread has lost the entries of the others, but not the core's state.
+    /// Stops or starts the gossip thread. A new thread has lost the entries of the others, but not
+    /// the core's state.
     pub(crate) fn set_gossip_runs(&mut self, index: usize, runs: bool) {
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         if !std::mem::replace(&mut daemon.gossip.runs, runs) && runs {
             for other in (0..daemon.gossip.entries.len()).filter(|other| *other != index) {
                 daemon.gossip.entries[other] = None;
@@ -203,17 +283,36 @@ impl World {
 
     fn gossip_runs(&self, index: usize) -> bool {
         let machine = &self.machines[index];
-        machine.daemon_runs() && machine.daemon.as_ref().is_some_and(|daemon| daemon.gossip.runs)
+        machine.daemon_runs()
+            && machine
+                .daemon
+                .as_ref()
+                .is_some_and(|daemon| daemon.gossip.runs)
     }
 
     fn send_gossip(&mut self, from: usize, to: usize, message: &GossipMessage) {
         if from == to || !self.machines[from].is_connected() {
             return;
         }
-        for delay in self.network.transport(from, to, &mut self.gossip_random).into_iter().flatten() {
+        for delay in self
+            .network
+            .transport(from, to, &mut self.gossip_random)
+            .into_iter()
+            .flatten()
+        {
             let late = self.gossip_random.per_mille(LATE);
-            let delay = delay + self.gossip_random.up_to(if late { LATE_DELAY } else { DELAY });
-            self.schedule_in(delay, Event::Gossip { to, from, message: message.clone() });
+            let delay = delay
+                + self
+                    .gossip_random
+                    .up_to(if late { LATE_DELAY } else { DELAY });
+            self.schedule_in(
+                delay,
+                Event::Gossip {
+                    to,
+                    from,
+                    message: message.clone(),
+                },
+            );
         }
     }
 
@@ -222,7 +321,9 @@ impl World {
             return;
         }
         let now = self.now;
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         daemon.gossip.last_seen_at[from] = now;
         match message {
             GossipMessage::Request => {
@@ -231,9 +332,12 @@ impl World {
             }
             GossipMessage::Reply(theirs) => {
                 let mut own = daemon.gossip.entries.iter().zip(theirs.iter());
-                let lacks_something = own
-                    .any(|(own, theirs)| own.as_ref().is_some_and(|own| own.is_newer_than(theirs.as_ref())));
-                let rest = lacks_something.then(|| GossipMessage::Rest(daemon.gossip.all_entries()));
+                let lacks_something = own.any(|(own, theirs)| {
+                    own.as_ref()
+                        .is_some_and(|own| own.is_newer_than(theirs.as_ref()))
+                });
+                let rest =
+                    lacks_something.then(|| GossipMessage::Rest(daemon.gossip.all_entries()));
                 self.read_entries(index, &theirs);
                 if let Some(rest) = rest {
                     self.send_gossip(index, from, &rest);
@@ -248,7 +352,9 @@ impl World {
 impl World {
     /// Reads all entries again after a reload: the same verdicts can be for other backends.
     pub(crate) fn read_entries_again(&mut self, index: usize) {
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         daemon.gossip.reported_views.clear();
         let known = daemon.gossip.entries.clone();
         for (other, entry) in daemon.gossip.entries.iter_mut().enumerate() {
@@ -263,11 +369,24 @@ impl World {
     fn read_entries(&mut self, index: usize, theirs: &[Option<Entry>]) {
         let (local, wall_clock) = (self.local(index), self.wall_clock(index));
         let config = self.machines[index].config;
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
-        let Gossip { entries, reported_views, .. } = &mut daemon.gossip;
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
+        let Gossip {
+            entries,
+            reported_views,
+            ..
+        } = &mut daemon.gossip;
         let mut inputs = Vec::new();
-        for (other, entry) in theirs.iter().enumerate().filter(|(other, _)| *other != index) {
-            let Some(entry) = entry.as_ref().filter(|e| e.is_newer_than(entries[other].as_ref())) else {
+        for (other, entry) in theirs
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != index)
+        {
+            let Some(entry) = entry
+                .as_ref()
+                .filter(|e| e.is_newer_than(entries[other].as_ref()))
+            else {
                 continue;
             };
             entries[other] = Some(entry.clone());
@@ -275,15 +394,26 @@ impl World {
             for (target, entry) in &state.overrides {
                 let time_left = |at: u64| Duration::from_millis(at.saturating_sub(wall_clock));
                 let expires_at = entry.expires_unix_ms.map(|at| local + time_left(at));
-                let entry = Override { expires_at, ..*entry };
-                inputs.push(Input::Override { target: target.clone(), entry });
+                let entry = Override {
+                    expires_at,
+                    ..*entry
+                };
+                inputs.push(Input::Override {
+                    target: target.clone(),
+                    entry,
+                });
             }
             if state.left {
                 continue;
             }
-            // A node with another configuration can have other backends, so its verdicts don't count.
+            // A node with another configuration can have other backends, so its verdicts don't
+            // count.
             let verdicts = state.verdicts.clone().filter(|_| state.config == config);
-            let unknown = || reported_views.get(&other).map(|last| vec![Verdict::Unknown; last.len()]);
+            let unknown = || {
+                reported_views
+                    .get(&other)
+                    .map(|last| vec![Verdict::Unknown; last.len()])
+            };
             if let Some(views) = verdicts.clone().or_else(unknown)
                 && reported_views.get(&other) != Some(&views)
             {
@@ -305,13 +435,16 @@ impl World {
         self.run_daemon(index);
     }
 
-    /// Tells the core that it has the cluster's state, once there is an entry of every alive member.
+    /// Tells the core that it has the cluster's state, once there is an entry of every alive
+    /// member.
     pub(crate) fn report_synced(&mut self, index: usize) {
         if self.common.gossip.is_none() {
             return;
         }
         let local = self.local(index);
-        let Some(daemon) = &mut self.machines[index].daemon else { return };
+        let Some(daemon) = &mut self.machines[index].daemon else {
+            return;
+        };
         if daemon.gossip.synced {
             return;
         }
@@ -320,7 +453,11 @@ impl World {
             .filter(|(_, member)| member.state(local) == MemberState::Alive)
             .map(|(id, _)| id)
             .collect();
-        if !alive.is_empty() && alive.iter().all(|id| daemon.gossip.entries[id.0 as usize].is_some()) {
+        if !alive.is_empty()
+            && alive
+                .iter()
+                .all(|id| daemon.gossip.entries[id.0 as usize].is_some())
+        {
             daemon.gossip.synced = true;
             self.record(index, Input::Synced);
         }
@@ -329,7 +466,10 @@ impl World {
     /// The core has removed a member, so it needs the member's verdicts again when it comes back.
     pub(crate) fn forget_views(&mut self, index: usize, of: MemberId) {
         if let Some(daemon) = &mut self.machines[index].daemon {
-            daemon.gossip.reported_views.retain(|other, _| member(*other) != of);
+            daemon
+                .gossip
+                .reported_views
+                .retain(|other, _| member(*other) != of);
         }
     }
 
@@ -354,7 +494,10 @@ mod tests {
     /// Three nodes that gossip. The first one holds the VIP.
     fn cluster() -> World {
         let interval = Duration::from_millis(100);
-        let common = Common { gossip: Some(interval), ..Common::plain(interval) };
+        let common = Common {
+            gossip: Some(interval),
+            ..Common::plain(interval)
+        };
         let nodes = [102, 101, 100].map(Node::plain);
         let mut world = World::new(1, &nodes, &common, &[0; 3], Trace::silent());
         (0..3).for_each(|index| world.start(index));
@@ -365,19 +508,34 @@ mod tests {
 
     /// An operator drains a node by a command on the third node.
     fn drain(node: usize, lasting: Option<Duration>) -> Fault {
-        let target = OverrideTarget::Node { node: node_name(node) };
+        let target = OverrideTarget::Node {
+            node: node_name(node),
+        };
         let value = OverrideValue::State(AdminState::Drain);
-        Fault::Command(OperatorCommand { machine: 2, target, value, lasting })
+        Fault::Command(OperatorCommand {
+            machine: 2,
+            target,
+            value,
+            lasting,
+        })
     }
 
     #[test]
     fn an_override_reaches_a_node_through_a_third_one() {
         let mut world = cluster();
         for (from, to) in [(0, 2), (2, 0)] {
-            world.inject(&Fault::Cut { from, to, cut: true });
+            world.inject(&Fault::Cut {
+                from,
+                to,
+                cut: true,
+            });
         }
         world.inject_for(&drain(0, None), Duration::from_secs(3));
-        assert_eq!(converged(&world), Ok(vec![Some(1)]), "the drained holder has handed the VIP over");
+        assert_eq!(
+            converged(&world),
+            Ok(vec![Some(1)]),
+            "the drained holder has handed the VIP over"
+        );
     }
 
     #[test]
@@ -392,7 +550,11 @@ mod tests {
         world.inject_for(&Fault::Start(2), Duration::from_secs(4));
         assert_eq!(converged(&world), Ok(vec![Some(1)]), "n1 is still drained");
         world.run_to(world.now + Duration::from_secs(8));
-        assert_eq!(converged(&world), Ok(vec![Some(0)]), "the override has expired");
+        assert_eq!(
+            converged(&world),
+            Ok(vec![Some(0)]),
+            "the override has expired"
+        );
     }
 
     #[test]
@@ -412,7 +574,11 @@ mod tests {
     fn nothing_spreads_if_packets_pass_in_one_direction_only() {
         let mut world = cluster();
         for to in [0, 1] {
-            world.inject(&Fault::Cut { from: 2, to, cut: true });
+            world.inject(&Fault::Cut {
+                from: 2,
+                to,
+                cut: true,
+            });
         }
         world.inject_for(&drain(1, None), Duration::from_secs(3));
         assert!(converged(&world).is_err_and(|error| error.contains("have different overrides")));

@@ -1,4 +1,5 @@
-//! A guard process. The real [`Guard`] decides, and this module carries out its actions on the simulated kernel and network.
+//! A guard process. The real [`Guard`] decides, and this module carries out its actions on the
+//! simulated kernel and network.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::machine::{mac, vip_id, vip_index};
 use crate::steps::{Place, Step, name_of_action};
 use crate::world::{Arp, Event, Payload, World};
 
-/// The longest time that a kernel without faults needs for a request. It is part of the delay of the reports.
+/// The longest time that a kernel without faults needs for a request. It is part of the delay of
+/// the reports.
 const KERNEL_DELAY: Duration = Duration::from_micros(300);
 
 /// One guard process.
@@ -41,7 +43,8 @@ pub(crate) struct GuardProcess {
     /// The leases that the kernel is renewing: the call, and for each VIP where its address is.
     renewal: Option<(Call, Vec<(usize, Entry)>)>,
     has_fence: bool,
-    /// The kernel has needed so long to open the fence that it stays open after the order has expired (A4).
+    /// The kernel has needed so long to open the fence that it stays open after the order has
+    /// expired (A4).
     has_opened_late: bool,
     /// For each VIP whether it is hidden and whether it is moving, as last written to the kernel.
     move_rules: Vec<(bool, bool)>,
@@ -69,8 +72,16 @@ struct Call {
 
 impl GuardProcess {
     /// A process that begins its work at `starts_at`.
-    pub(crate) fn new(id: u64, vips: Vec<GuardVip>, timing: Timing, starts_at: Time, local: Time) -> Self {
-        let inherited = vips.iter().map(|vip| vip.inherited.hold.map_or(Time::ZERO, |hold| hold.until));
+    pub(crate) fn new(
+        id: u64,
+        vips: Vec<GuardVip>,
+        timing: Timing,
+        starts_at: Time,
+        local: Time,
+    ) -> Self {
+        let inherited = vips
+            .iter()
+            .map(|vip| vip.inherited.hold.map_or(Time::ZERO, |hold| hold.until));
         Self {
             id,
             ordered_until: inherited.collect(),
@@ -100,7 +111,11 @@ impl GuardProcess {
 
     /// The ring along which the guard passes the packets of a VIP.
     pub(crate) fn ring(&self, vip: usize) -> guard::Ring {
-        self.guard.vips().get(vip).map(GuardedVip::ring).unwrap_or_default()
+        self.guard
+            .vips()
+            .get(vip)
+            .map(GuardedVip::ring)
+            .unwrap_or_default()
     }
 
     /// Receives a packet for a VIP. The socket's buffer is limited, so duplicates are dropped.
@@ -123,7 +138,8 @@ impl GuardProcess {
     fn read_orders(&mut self, event: guard::Event, local: Time) {
         if let guard::Event::Orders(orders) = &event {
             // A packet without orders for VIPs asks for a sign of life.
-            self.reports.extend(orders.is_empty().then_some(Report::Waiting));
+            self.reports
+                .extend(orders.is_empty().then_some(Report::Waiting));
             for (vip, order) in orders {
                 self.record_order(*vip, order);
             }
@@ -140,19 +156,32 @@ impl GuardProcess {
     }
 
     fn needed_move_rules(&self) -> impl Iterator<Item = (bool, bool)> {
-        self.guard.vips().iter().map(|vip| (vip.is_hidden(), vip.is_moving()))
+        self.guard
+            .vips()
+            .iter()
+            .map(|vip| (vip.is_hidden(), vip.is_moving()))
     }
 
     /// Where the addresses of VIPs belong.
     fn entries(&self, vips: &[usize]) -> Vec<(usize, Entry)> {
-        let entry = |vip: &GuardedVip| if vip.is_draining { Entry::LoopbackAddress } else { Entry::Address };
-        vips.iter().map(|vip| (*vip, entry(&self.guard.vips()[*vip]))).collect()
+        let entry = |vip: &GuardedVip| {
+            if vip.is_draining {
+                Entry::LoopbackAddress
+            } else {
+                Entry::Address
+            }
+        };
+        vips.iter()
+            .map(|vip| (*vip, entry(&self.guard.vips()[*vip])))
+            .collect()
     }
 
     /// Whether the process waits for the kernel during an action.
     fn waits_for_kernel(&self, action: &Action) -> bool {
         match action {
-            Action::UpdateMoveRules => !self.needed_move_rules().eq(self.move_rules.iter().copied()),
+            Action::UpdateMoveRules => {
+                !self.needed_move_rules().eq(self.move_rules.iter().copied())
+            }
             Action::OpenFence(_)
             | Action::ExtendFence(_)
             | Action::CloseFence(_)
@@ -174,8 +203,9 @@ impl World {
     pub(crate) fn run_guard(&mut self, index: usize) {
         let (now, machine) = (self.now, &mut self.machines[index]);
         let can_run = machine.runs();
-        let Some(mut process) =
-            machine.guard.take_if(|guard| can_run && !guard.stopped && now >= guard.running_since)
+        let Some(mut process) = machine
+            .guard
+            .take_if(|guard| can_run && !guard.stopped && now >= guard.running_since)
         else {
             return;
         };
@@ -185,13 +215,21 @@ impl World {
             self.send_reports(index, &mut process);
             return self.schedule_in(
                 CHANNEL_DELAY + KERNEL_DELAY,
-                Event::GuardLost { machine: index, guard: process.id },
+                Event::GuardLost {
+                    machine: index,
+                    guard: process.id,
+                },
             );
         }
-        let wake_at = wake_at.into_iter().chain(process.renewal.as_ref().map(|(call, _)| call.ends_at)).min();
-        if let Some(at) = wake_at
-            .filter(|at| process.wakes_at.is_none_or(|known| *at + CHANNEL_DELAY < known || known <= now))
-        {
+        let wake_at = wake_at
+            .into_iter()
+            .chain(process.renewal.as_ref().map(|(call, _)| call.ends_at))
+            .min();
+        if let Some(at) = wake_at.filter(|at| {
+            process
+                .wakes_at
+                .is_none_or(|known| *at + CHANNEL_DELAY < known || known <= now)
+        }) {
             let at = at.max(now) + self.random.up_to(CHANNEL_DELAY);
             process.wakes_at = Some(at);
             self.schedule_at(at, Event::WakeGuard(index));
@@ -209,12 +247,19 @@ impl World {
             }
             if let Some(call) = process.call.take_if(|call| now >= call.ends_at) {
                 self.finish(index, process, call, &[]);
-            } else if let Some(Call { ends_at, heartbeat_at, .. }) = &mut process.call {
+            } else if let Some(Call {
+                ends_at,
+                heartbeat_at,
+                ..
+            }) = &mut process.call
+            {
                 if heartbeat_at.is_some_and(|at| now >= at) {
                     *heartbeat_at = Some(now + GUARD_HEARTBEAT);
                     process.reports.push(Report::Waiting);
                 }
-                let Some(heartbeat_at) = *heartbeat_at else { return Some(*ends_at) };
+                let Some(heartbeat_at) = *heartbeat_at else {
+                    return Some(*ends_at);
+                };
                 let wake_at = heartbeat_at.min(*ends_at);
                 self.send_reports(index, process);
                 return Some(wake_at);
@@ -228,7 +273,11 @@ impl World {
                 if std::mem::take(&mut process.has_changes) {
                     self.read_interface(index, process);
                 }
-                if process.guard.next_deadline().is_some_and(|deadline| local >= deadline) {
+                if process
+                    .guard
+                    .next_deadline()
+                    .is_some_and(|deadline| local >= deadline)
+                {
                     process.guard.handle(guard::Event::Deadline, local);
                 }
             } else {
@@ -252,18 +301,36 @@ impl World {
             Action::Ping(_, range) | Action::Probe(_, range, _) => {
                 now + kernel.packet_time * range.len() as u32
             }
-            Action::AwaitRenewal => process.renewal.as_ref().map_or(now, |(call, _)| call.ends_at),
+            Action::AwaitRenewal => process
+                .renewal
+                .as_ref()
+                .map_or(now, |(call, _)| call.ends_at),
             _ if waits && !kernel.delay.is_zero() => now + self.random.up_to(kernel.delay),
             _ => now,
         };
         let heartbeat_at = (waits || action == Action::AwaitRenewal).then(|| now + GUARD_HEARTBEAT);
-        let call = Call { action, decided_at: local, begins_at: now, ends_at, heartbeat_at };
+        let call = Call {
+            action,
+            decided_at: local,
+            begins_at: now,
+            ends_at,
+            heartbeat_at,
+        };
         if ends_at > now {
             self.machines[index].record_delay(ends_at);
         }
         let stall = self.take_stall(index, true, waits);
         let is_trapped = name_of_action(&call.action)
-            .and_then(|what| self.reach(Step { machine: index, place: Place::Guard, what }, false))
+            .and_then(|what| {
+                self.reach(
+                    Step {
+                        machine: index,
+                        place: Place::Guard,
+                        what,
+                    },
+                    false,
+                )
+            })
             .is_some();
         process.stopped = stall.is_some() || is_trapped;
         if ends_at > now || is_trapped || stall.is_some_and(|stall| !stall.is_after_action) {
@@ -273,25 +340,41 @@ impl World {
         self.finish(index, process, call, &[]);
         if process.stopped {
             let action = Action::Pause(Duration::ZERO);
-            process.call =
-                Some(Call { action, decided_at: local, begins_at: now, ends_at, heartbeat_at: None });
+            process.call = Some(Call {
+                action,
+                decided_at: local,
+                begins_at: now,
+                ends_at,
+                heartbeat_at: None,
+            });
         }
     }
 
-    /// Lets an action, or the renewal of `leases`, take effect. Checks the VIPs for which the kernel begins to answer.
-    fn finish(&mut self, index: usize, process: &mut GuardProcess, call: Call, leases: &[(usize, Entry)]) {
+    /// Lets an action, or the renewal of `leases`, take effect. Checks the VIPs for which the
+    /// kernel begins to answer.
+    fn finish(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        call: Call,
+        leases: &[(usize, Entry)],
+    ) {
         let (now, machine) = (self.now, &mut self.machines[index]);
         if now > call.begins_at {
             machine.record_delay(now);
         }
         let silent: Vec<usize> = match call.action {
             // These actions are frequent, or are meant to let the kernel answer.
-            Action::Report(_) | Action::Ping(..) | Action::Probe(..) | Action::UninstallFence(Some(_)) => {
-                Vec::new()
-            }
-            _ => (0..process.guard.vips().len()).filter(|vip| !machine.kernel.answers(*vip)).collect(),
+            Action::Report(_)
+            | Action::Ping(..)
+            | Action::Probe(..)
+            | Action::UninstallFence(Some(_)) => Vec::new(),
+            _ => (0..process.guard.vips().len())
+                .filter(|vip| !machine.kernel.answers(*vip))
+                .collect(),
         };
-        // A renewal lets the kernel answer only if it replaces rules that the kernel has refused to remove.
+        // A renewal lets the kernel answer only if it replaces rules that the kernel has refused to
+        // remove.
         let is_repetition = matches!(call.action, Action::Renew(_));
         let adds_addresses = matches!(call.action, Action::AddAddresses(_));
         if let Action::OpenFence(_) = call.action {
@@ -309,8 +392,11 @@ impl World {
             if !machine.kernel.answers(vip) {
                 continue;
             }
-            self.trace.note(now, || format!("n{} kernel: answers for vip{}", index + 1, vip + 1));
-            // The fence makes a late address harmless. Only a late change of the fence itself, or of the rules, breaks A4.
+            self.trace.note(now, || {
+                format!("n{} kernel: answers for vip{}", index + 1, vip + 1)
+            });
+            // The fence makes a late address harmless. Only a late change of the fence itself, or
+            // of the rules, breaks A4.
             let outlasts_order = process.has_opened_late && local >= process.ordered_until[vip];
             let is_fenced_in_time = adds_addresses && process.has_fence && !outlasts_order;
             if machine.delayed_until >= now && !is_fenced_in_time || is_repetition {
@@ -320,7 +406,8 @@ impl World {
             if now.since(process.idle_at) < self.timing.rule_lifetime() * 4 / 5 {
                 let is_ordered = call.decided_at < process.ordered_until[vip];
                 let lacks_fence = process.has_fence && !machine.kernel.has(vip, Entry::Fenced);
-                self.invariants.check_first_answer(now, index, is_ordered, lacks_fence);
+                self.invariants
+                    .check_first_answer(now, index, is_ordered, lacks_fence);
             }
         }
     }
@@ -333,7 +420,14 @@ impl World {
         let at = (self.now + delay).max(self.machines[index].last_report_at);
         self.machines[index].last_report_at = at;
         let reports = std::mem::take(&mut process.reports);
-        self.schedule_at(at, Event::Reports { machine: index, guard: process.id, reports });
+        self.schedule_at(
+            at,
+            Event::Reports {
+                machine: index,
+                guard: process.id,
+                reports,
+            },
+        );
     }
 }
 
@@ -343,7 +437,8 @@ impl World {
         let (now, local) = (self.now, self.local(index));
         let all = 0..process.guard.vips().len();
         if process.waits_for_kernel(&action) {
-            self.trace.note(now, || format!("n{} guard: {action:?}", index + 1));
+            self.trace
+                .note(now, || format!("n{} guard: {action:?}", index + 1));
         }
         let kernel = &mut self.machines[index].kernel;
         match action {
@@ -353,21 +448,26 @@ impl World {
             Action::ReadInterfaces => {
                 self.read_interface(index, process);
                 let unusable = all.filter(|_| !self.machines[index].link).collect();
-                process.guard.handle(guard::Event::Finished(unusable), local);
+                process
+                    .guard
+                    .handle(guard::Event::Finished(unusable), local);
             }
 
             Action::RemoveLeftovers(vips) => {
                 if kernel.refuses == Some(Request::RemoveAddress) && !vips.is_empty() {
                     process.has_ended = true;
-                    return process
-                        .reports
-                        .push(Report::Refused { error: String::new(), hint: String::new() });
+                    return process.reports.push(Report::Refused {
+                        error: String::new(),
+                        hint: String::new(),
+                    });
                 }
                 for vip in vips {
                     kernel.set(vip, Entry::Address, None, now);
                 }
                 for vip in all.clone().filter(|vip| !kernel.has(*vip, Entry::Address)) {
-                    process.guard.handle(guard::Event::AddressMissing(vip), local);
+                    process
+                        .guard
+                        .handle(guard::Event::AddressMissing(vip), local);
                 }
                 let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
                 ended.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
@@ -377,7 +477,9 @@ impl World {
                 process.guard.handle(guard::Event::Finished(refused), local);
             }
             Action::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
-            Action::RemoveFromLoopback(vips) => self.remove(index, process, vips, Entry::LoopbackAddress),
+            Action::RemoveFromLoopback(vips) => {
+                self.remove(index, process, vips, Entry::LoopbackAddress)
+            }
             Action::Renew(vips) => self.renew(index, process, &vips, decided_at),
             Action::UpdateMoveRules if process.waits_for_kernel(&action) => {
                 self.write_move_rules(index, process);
@@ -388,11 +490,15 @@ impl World {
                 process.has_fence = true;
                 process.reports.push(Report::FenceInstalled);
             }
-            Action::OpenFence(vips) if process.has_fence => self.open_fence(index, process, vips, decided_at),
+            Action::OpenFence(vips) if process.has_fence => {
+                self.open_fence(index, process, vips, decided_at)
+            }
             Action::ExtendFence(vips) if process.has_fence => {
                 for vip in vips {
                     let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
-                    let end = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
+                    let end = open_for
+                        .filter(|time| !time.is_zero())
+                        .map(|time| local + time);
                     kernel.set(vip, Entry::FenceExtension, end, now);
                 }
             }
@@ -416,13 +522,17 @@ impl World {
                 }
             }
 
-            Action::Announce(vips) => vips.into_iter().for_each(|(vip, _)| self.announce(index, vip)),
+            Action::Announce(vips) => vips
+                .into_iter()
+                .for_each(|(vip, _)| self.announce(index, vip)),
             Action::ReadAnswers => process.read_packets(local),
             // The first address stands for all addresses of the VIP.
             Action::Probe(vip, range, target) if range.start == 0 && self.machines[index].link => {
                 self.traffic.broadcasts += usize::from(target.is_broadcast);
                 for to in (0..self.machines.len()).filter(|to| *to != index) {
-                    for _ in 0..usize::from(target.is_broadcast) + usize::from(target.mac == Some(mac(to))) {
+                    for _ in 0..usize::from(target.is_broadcast)
+                        + usize::from(target.mac == Some(mac(to)))
+                    {
                         self.send_arp(index, to, vip, Arp::Request);
                     }
                 }
@@ -430,7 +540,10 @@ impl World {
             Action::Probe(_, range, _) if range.start == 0 => self.record_loss("probe"),
             Action::Resign(resignations) => {
                 for resignation in resignations {
-                    let payload = Arc::new(Payload::Guard { id: process.id, resignation });
+                    let payload = Arc::new(Payload::Guard {
+                        id: process.id,
+                        resignation,
+                    });
                     (0..self.machines.len()).for_each(|to| self.send(index, to, 0, 0, &payload));
                 }
             }
@@ -448,7 +561,8 @@ impl World {
         }
     }
 
-    /// Puts the fence around those of the VIPs that have a hold. It is open for the time that the guard has found at `decided_at`.
+    /// Puts the fence around those of the VIPs that have a hold. It is open for the time that the
+    /// guard has found at `decided_at`.
     fn open_fence(
         &mut self,
         index: usize,
@@ -460,9 +574,16 @@ impl World {
         let kernel = &mut self.machines[index].kernel;
         for vip in vips {
             let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
-            let open_until = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
+            let open_until = open_for
+                .filter(|time| !time.is_zero())
+                .map(|time| local + time);
             kernel.set_fence(vip, open_until, self.now);
-            kernel.set(vip, Entry::Fenced, open_for.map(|_| local + self.timing.rule_lifetime()), self.now);
+            kernel.set(
+                vip,
+                Entry::Fenced,
+                open_for.map(|_| local + self.timing.rule_lifetime()),
+                self.now,
+            );
         }
     }
 
@@ -470,42 +591,81 @@ impl World {
     fn refuses(&mut self, index: usize, process: &mut GuardProcess, request: Request) -> bool {
         let refuses = self.machines[index].kernel.refuses == Some(request);
         if refuses {
-            process.reports.push(Report::Trouble { text: String::new() });
+            process.reports.push(Report::Trouble {
+                text: String::new(),
+            });
         }
         refuses
     }
 
     /// Adds or renews addresses, and returns the VIPs for which the kernel refuses that.
-    fn lease(&mut self, index: usize, process: &mut GuardProcess, leases: &[(usize, Entry)]) -> Vec<usize> {
+    fn lease(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        leases: &[(usize, Entry)],
+    ) -> Vec<usize> {
         if self.refuses(index, process, Request::AddAddress) {
             return leases.iter().map(|(vip, _)| *vip).collect();
         }
         let local = self.local(index);
         for (vip, entry) in leases {
-            self.machines[index].kernel.lease(*vip, *entry, local, self.now, &mut self.random);
+            self.machines[index]
+                .kernel
+                .lease(*vip, *entry, local, self.now, &mut self.random);
         }
         Vec::new()
     }
 
-    fn remove(&mut self, index: usize, process: &mut GuardProcess, mut vips: Vec<usize>, entry: Entry) {
+    fn remove(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        mut vips: Vec<usize>,
+        entry: Entry,
+    ) {
         if !self.refuses(index, process, Request::RemoveAddress) {
-            vips.drain(..).for_each(|vip| self.machines[index].kernel.set(vip, entry, None, self.now));
+            vips.drain(..)
+                .for_each(|vip| self.machines[index].kernel.set(vip, entry, None, self.now));
         }
-        process.guard.handle(guard::Event::Finished(vips), self.local(index));
+        process
+            .guard
+            .handle(guard::Event::Finished(vips), self.local(index));
     }
 
     /// Renews the rules at once. The leases follow while the guard goes on.
-    fn renew(&mut self, index: usize, process: &mut GuardProcess, vips: &[usize], decided_at: Time) {
+    fn renew(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        vips: &[usize],
+        decided_at: Time,
+    ) {
         let (now, local) = (self.now, self.local(index));
         let leases = process.entries(vips);
         self.write_move_rules(index, process);
         let kernel = &mut self.machines[index].kernel;
-        for (vip, _) in leases.iter().filter(|(_, entry)| process.has_fence && *entry == Entry::Address) {
-            kernel.set(*vip, Entry::Fenced, Some(local + self.timing.rule_lifetime()), now);
-            process.guard.handle(guard::Event::FenceChecked(*vip, kernel.is_fence_open(*vip)), local);
+        for (vip, _) in leases
+            .iter()
+            .filter(|(_, entry)| process.has_fence && *entry == Entry::Address)
+        {
+            kernel.set(
+                *vip,
+                Entry::Fenced,
+                Some(local + self.timing.rule_lifetime()),
+                now,
+            );
+            process.guard.handle(
+                guard::Event::FenceChecked(*vip, kernel.is_fence_open(*vip)),
+                local,
+            );
         }
         if !leases.is_empty() {
-            let ends_at = if kernel.delay.is_zero() { now } else { now + self.random.up_to(kernel.delay) };
+            let ends_at = if kernel.delay.is_zero() {
+                now
+            } else {
+                now + self.random.up_to(kernel.delay)
+            };
             let call = Call {
                 action: Action::AwaitRenewal,
                 decided_at,
@@ -538,14 +698,24 @@ impl World {
     fn read_interface(&mut self, index: usize, process: &mut GuardProcess) {
         let (machine, local) = (&self.machines[index], self.local(index));
         let has_changed = process.reported_link.replace(machine.link) != Some(machine.link);
-        let state = if machine.link { LinkState::Up } else { LinkState::Down };
+        let state = if machine.link {
+            LinkState::Up
+        } else {
+            LinkState::Down
+        };
         for vip in 0..process.guard.vips().len() {
             if has_changed {
-                let report = VipReport::Link { state, mac: mac(index), knows_subnet: true };
+                let report = VipReport::Link {
+                    state,
+                    mac: mac(index),
+                    knows_subnet: true,
+                };
                 process.reports.push(Report::Vip(vip_id(vip), report));
             }
             if machine.link && !machine.kernel.has(vip, Entry::Address) {
-                process.guard.handle(guard::Event::AddressMissing(vip), local);
+                process
+                    .guard
+                    .handle(guard::Event::AddressMissing(vip), local);
             }
         }
     }

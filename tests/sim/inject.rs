@@ -30,22 +30,36 @@ impl World {
         match fault {
             Fault::Cut { from, to, cut } => self.network.set_cut(*from, *to, *cut, now),
             Fault::Partition(groups) => self.network.partition(groups, now),
-            Fault::Stop { machine, daemon, guard } => {
+            Fault::Stop {
+                machine,
+                daemon,
+                guard,
+            } => {
                 let machine = &mut self.machines[*machine];
                 if let Some(running) = &mut machine.daemon {
                     running.stopped |= daemon;
                 }
-                machine.guard.iter_mut().for_each(|running| running.stopped |= guard);
+                machine
+                    .guard
+                    .iter_mut()
+                    .for_each(|running| running.stopped |= guard);
             }
             Fault::Continue(machine) => self.continue_processes(*machine),
-            Fault::Pause { machine, clock_stands } => {
+            Fault::Pause {
+                machine,
+                clock_stands,
+            } => {
                 let machine = &mut self.machines[*machine];
                 if machine.powered {
                     machine.paused.get_or_insert((now, *clock_stands));
                 }
             }
             Fault::Resume(machine) => self.resume(*machine),
-            Fault::Kill { machine, daemon, guard } => self.kill(*machine, *daemon, *guard),
+            Fault::Kill {
+                machine,
+                daemon,
+                guard,
+            } => self.kill(*machine, *daemon, *guard),
             Fault::PowerOff(machine) => {
                 let machine = &mut self.machines[*machine];
                 machine.kernel.clear(now);
@@ -58,9 +72,17 @@ impl World {
             }
             Fault::Terminate(machine) => self.send_input_now(*machine, Input::Shutdown),
             Fault::Link { machine, up } => self.set_link(*machine, *up),
-            Fault::Check { machine, check, succeeds } => self.machines[*machine].checks[*check] = *succeeds,
+            Fault::Check {
+                machine,
+                check,
+                succeeds,
+            } => self.machines[*machine].checks[*check] = *succeeds,
             Fault::Backend { backend, works } => self.backends[*backend] = *works,
-            Fault::Reach { machine, backend, reaches } => {
+            Fault::Reach {
+                machine,
+                backend,
+                reaches,
+            } => {
                 self.machines[*machine].reaches[*backend] = *reaches;
             }
             Fault::Neighbours { machine, reached } => {
@@ -74,17 +96,25 @@ impl World {
             Fault::RemoveAddresses(machine) => {
                 if self.machines[*machine].runs() {
                     let kernel = &mut self.machines[*machine].kernel;
-                    (0..self.common.vips).for_each(|vip| kernel.set(vip, Entry::Address, None, now));
+                    (0..self.common.vips)
+                        .for_each(|vip| kernel.set(vip, Entry::Address, None, now));
                     self.report_interface_change(*machine);
                 }
             }
             Fault::SlowKernel { machine, delay } => self.machines[*machine].kernel.delay = *delay,
-            Fault::Busy { machine, packet_time } => self.machines[*machine].kernel.packet_time = *packet_time,
+            Fault::Busy {
+                machine,
+                packet_time,
+            } => self.machines[*machine].kernel.packet_time = *packet_time,
             Fault::Refuse { machine, request } => self.set_refusal(*machine, *request),
             Fault::Stall { machine, stall } => self.machines[*machine].stall = Some(*stall),
             Fault::Command(command) => self.run_command(command),
             Fault::Gossip { machine, runs } => self.set_gossip_runs(*machine, *runs),
-            Fault::Configure { machine, node, config } => {
+            Fault::Configure {
+                machine,
+                node,
+                config,
+            } => {
                 self.machines[*machine].file = (node.clone(), *config);
             }
             Fault::Reload(machine) => self.reload(*machine),
@@ -97,7 +127,9 @@ impl World {
     /// Ends all faults. Starts the daemons that are off, and kills those that should stay off.
     pub(crate) fn heal(&mut self, stay_off: &[bool]) {
         let now = self.now;
-        self.trace.note(now, || format!("-- all faults end; daemons that stay off: {stay_off:?}"));
+        self.trace.note(now, || {
+            format!("-- all faults end; daemons that stay off: {stay_off:?}")
+        });
         self.network.quality = Quality::PERFECT;
         self.network.heal(now);
         self.network.healed_at = now;
@@ -111,7 +143,12 @@ impl World {
             self.continue_processes(machine);
             self.set_link(machine, true);
             self.set_gossip_runs(machine, true);
-            if *off || self.machines[machine].daemon.as_ref().is_some_and(|daemon| daemon.is_stopping) {
+            if *off
+                || self.machines[machine]
+                    .daemon
+                    .as_ref()
+                    .is_some_and(|daemon| daemon.is_stopping)
+            {
                 self.kill(machine, true, false);
             }
             if !*off {
@@ -126,15 +163,27 @@ impl World {
         if !self.common.watches_neighbours || self.common.witness == Some(machine) {
             return;
         }
-        let address = self.machines[machine].reaches_neighbours.then_some(NEIGHBOUR);
+        let address = self.machines[machine]
+            .reaches_neighbours
+            .then_some(NEIGHBOUR);
         for vip in 0..self.common.vips {
-            self.send_input_now(machine, Input::Neighbour { vip: vip_id(vip), address });
+            self.send_input_now(
+                machine,
+                Input::Neighbour {
+                    vip: vip_id(vip),
+                    address,
+                },
+            );
         }
     }
 
     /// Passes an input to a machine's daemon, if there is one.
     pub(crate) fn send_input_now(&mut self, machine: usize, input: Input) {
-        if let Some(incarnation) = self.machines[machine].daemon.as_ref().map(|daemon| daemon.incarnation) {
+        if let Some(incarnation) = self.machines[machine]
+            .daemon
+            .as_ref()
+            .map(|daemon| daemon.incarnation)
+        {
             self.send_input(machine, incarnation, input);
         }
     }
@@ -154,9 +203,14 @@ impl World {
         }
     }
 
-    /// Counts an action of the guard or a step of the daemon. Returns the stall that begins with it, and stops the processes;
-    /// a guard that is running stops itself.
-    pub(crate) fn take_stall(&mut self, index: usize, in_guard: bool, is_change: bool) -> Option<Stall> {
+    /// Counts an action of the guard or a step of the daemon. Returns the stall that begins with
+    /// it, and stops the processes; a guard that is running stops itself.
+    pub(crate) fn take_stall(
+        &mut self,
+        index: usize,
+        in_guard: bool,
+        is_change: bool,
+    ) -> Option<Stall> {
         let machine = &mut self.machines[index];
         let stall = machine
             .stall
@@ -167,9 +221,16 @@ impl World {
             return None;
         }
         let stall = machine.stall.take()?;
-        machine.daemon.iter_mut().for_each(|daemon| daemon.stopped |= !in_guard || stall.stops_both);
-        machine.guard.iter_mut().for_each(|guard| guard.stopped |= stall.stops_both);
-        self.trace.note(self.now, || format!("-- n{} stalls: {stall:?}", index + 1));
+        machine
+            .daemon
+            .iter_mut()
+            .for_each(|daemon| daemon.stopped |= !in_guard || stall.stops_both);
+        machine
+            .guard
+            .iter_mut()
+            .for_each(|guard| guard.stopped |= stall.stops_both);
+        self.trace
+            .note(self.now, || format!("-- n{} stalls: {stall:?}", index + 1));
         self.schedule_in(stall.lasting, Event::EndStall(index));
         Some(stall)
     }
@@ -203,7 +264,9 @@ impl World {
 
     fn resume(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        let Some((since, clock_stood)) = machine.paused.take() else { return };
+        let Some((since, clock_stood)) = machine.paused.take() else {
+            return;
+        };
         if clock_stood {
             machine.clock.stand_still(self.now.since(since));
             machine.clock_stood_until = self.now;
@@ -237,7 +300,13 @@ impl World {
 
     fn kill(&mut self, machine: usize, daemon: bool, guard: bool) {
         if let Some(killed) = self.machines[machine].guard.take_if(|_| guard) {
-            self.schedule_in(CHANNEL_DELAY, Event::GuardLost { machine, guard: killed.id });
+            self.schedule_in(
+                CHANNEL_DELAY,
+                Event::GuardLost {
+                    machine,
+                    guard: killed.id,
+                },
+            );
         }
         if daemon {
             self.end_daemon(machine);
@@ -246,18 +315,31 @@ impl World {
 
     /// The daemon of a running machine receives an operator's command.
     fn run_command(&mut self, command: &OperatorCommand) {
-        let OperatorCommand { machine, target, value, lasting } = command;
+        let OperatorCommand {
+            machine,
+            target,
+            value,
+            lasting,
+        } = command;
         if !self.machines[*machine].daemon_runs() {
             return;
         }
         let (wall_clock, local) = (self.wall_clock(*machine), self.local(*machine));
-        let Some(daemon) = &self.machines[*machine].daemon else { return };
+        let Some(daemon) = &self.machines[*machine].daemon else {
+            return;
+        };
         let entry = Override {
             value: *value,
             stamp: daemon.core.overrides().stamp(wall_clock, member(*machine)),
             expires_unix_ms: lasting.map(|lasting| wall_clock + lasting.as_millis() as u64),
             expires_at: lasting.map(|lasting| local + lasting),
         };
-        self.send_input_now(*machine, Input::Override { target: target.clone(), entry });
+        self.send_input_now(
+            *machine,
+            Input::Override {
+                target: target.clone(),
+                entry,
+            },
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! What must never happen, checked after every event. The truth is what the kernels answer, not what the cores report.
+//! What must never happen, checked after every event. The truth is what the kernels answer, not
+//! what the cores report.
 //!
-//! P1 to P4 are the promises of `src/core/PROTOCOL.md`, and A1 to A4 its assumptions. `converged` checks P4.
+//! P1 to P4 are the promises of `src/core/PROTOCOL.md`, and A1 to A4 its assumptions. `converged`
+//! checks P4.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +33,8 @@ pub(crate) struct Invariants {
     doubles: BTreeMap<(usize, usize, usize), Time>,
     /// When any two last did.
     double_at: Option<Time>,
-    /// The longest time during which two machines of one network answered for a VIP, exceptions included.
+    /// The longest time during which two machines of one network answered for a VIP, exceptions
+    /// included.
     pub(crate) longest_double: Duration,
     /// Since when both daemon and guard of a machine run.
     whole_since: Vec<Option<Time>>,
@@ -42,19 +45,30 @@ pub(crate) struct Invariants {
 
 impl Invariants {
     pub(crate) fn new(machines: usize) -> Self {
-        Self { whole_since: vec![None; machines], ..Self::default() }
+        Self {
+            whole_since: vec![None; machines],
+            ..Self::default()
+        }
     }
 
     /// Records a violation, at most one per second.
     pub(crate) fn report(&mut self, now: Time, violation: String) {
         let last = self.violations.last().map(|(at, _)| *at);
-        if self.violations.len() < 20 && last.is_none_or(|at| now.since(at) > Duration::from_secs(1)) {
+        if self.violations.len() < 20
+            && last.is_none_or(|at| now.since(at) > Duration::from_secs(1))
+        {
             self.violations.push((now, violation));
         }
     }
 
     pub(crate) fn report_busy_loop(&mut self, now: Time, machine: usize) {
-        self.report(now, format!("n{} repeatedly asks for a deadline in the past", machine + 1));
+        self.report(
+            now,
+            format!(
+                "n{} repeatedly asks for a deadline in the past",
+                machine + 1
+            ),
+        );
     }
 
     pub(crate) fn record_transition(&mut self, now: Time, cause: Cause) {
@@ -68,34 +82,64 @@ impl Invariants {
 
     /// A drained node and a witness order no new hold.
     pub(crate) fn check_order(&mut self, world: &World, index: usize, vip: VipId, order: VipOrder) {
-        let (VipOrder::Hold { .. }, Some(daemon)) = (order, &world.machines[index].daemon) else { return };
-        if daemon.core.vip(vip).is_none_or(|vip| vip.state() == VipState::Active) {
+        let (VipOrder::Hold { .. }, Some(daemon)) = (order, &world.machines[index].daemon) else {
+            return;
+        };
+        if daemon
+            .core
+            .vip(vip)
+            .is_none_or(|vip| vip.state() == VipState::Active)
+        {
             return;
         }
-        if daemon.core.overrides().node(&node_name(index), world.local(index)) != AdminState::Ready {
-            self.report(world.now, format!("n{} acquires a VIP although it is drained", index + 1));
+        if daemon
+            .core
+            .overrides()
+            .node(&node_name(index), world.local(index))
+            != AdminState::Ready
+        {
+            self.report(
+                world.now,
+                format!("n{} acquires a VIP although it is drained", index + 1),
+            );
         }
         if world.common.witness == Some(index) {
-            self.report(world.now, format!("n{} acquires a VIP although it is a witness", index + 1));
+            self.report(
+                world.now,
+                format!("n{} acquires a VIP although it is a witness", index + 1),
+            );
         }
     }
 
-    /// P3: a healthy holder that loses its VIP to another node keeps its connections. Its kernel still accepts their packets.
-    pub(crate) fn check_transition(&mut self, world: &World, index: usize, transition: &Transition) {
+    /// P3: a healthy holder that loses its VIP to another node keeps its connections. Its kernel
+    /// still accepts their packets.
+    pub(crate) fn check_transition(
+        &mut self,
+        world: &World,
+        index: usize,
+        transition: &Transition,
+    ) {
         let is_replaced = transition.from == VipState::Active
             && matches!(
                 transition.cause,
                 Cause::Conflict | Cause::Priority | Cause::Moved | Cause::PathFailed
             );
-        let healthy_since = self.whole_since[index].map(|since| since.max(world.machines[index].back_since));
+        let healthy_since =
+            self.whole_since[index].map(|since| since.max(world.machines[index].back_since));
         let is_healthy = healthy_since.is_some_and(|since| world.now.since(since) > WITHOUT_GUARD);
         if is_replaced
             && is_healthy
-            && !world.machines[index].kernel.has(vip_index(transition.vip), Entry::LoopbackAddress)
+            && !world.machines[index]
+                .kernel
+                .has(vip_index(transition.vip), Entry::LoopbackAddress)
         {
             self.report(
                 world.now,
-                format!("n{} loses its connections: {}", index + 1, transition.cause.as_str()),
+                format!(
+                    "n{} loses its connections: {}",
+                    index + 1,
+                    transition.cause.as_str()
+                ),
             );
         }
     }
@@ -103,12 +147,15 @@ impl Invariants {
     /// One input has a limited number of outputs.
     pub(crate) fn check_outputs(&mut self, now: Time, machine: usize, outputs: usize) {
         if outputs > MAX_OUTPUTS + MAX_OUTPUTS_PER_MACHINE * self.whole_since.len() {
-            self.report(now, format!("n{} has {outputs} outputs after one input", machine + 1));
+            self.report(
+                now,
+                format!("n{} has {outputs} outputs after one input", machine + 1),
+            );
         }
     }
 
-    /// A guard lets its kernel answer only while the daemon's order lasts, and only inside the fence. Otherwise a stall at this
-    /// moment leaves two holders.
+    /// A guard lets its kernel answer only while the daemon's order lasts, and only inside the
+    /// fence. Otherwise a stall at this moment leaves two holders.
     pub(crate) fn check_first_answer(
         &mut self,
         now: Time,
@@ -119,20 +166,33 @@ impl Invariants {
         if !is_ordered {
             self.report(
                 now,
-                format!("the guard of n{} lets its kernel answer after the end of the hold", index + 1),
+                format!(
+                    "the guard of n{} lets its kernel answer after the end of the hold",
+                    index + 1
+                ),
             );
         } else if lacks_fence {
-            self.report(now, format!("the guard of n{} lets its kernel answer without a fence", index + 1));
+            self.report(
+                now,
+                format!(
+                    "the guard of n{} lets its kernel answer without a fence",
+                    index + 1
+                ),
+            );
         }
     }
 
-    /// A guard that has run all the time does not count as hung, however slow its kernel or its machine is.
+    /// A guard that has run all the time does not count as hung, however slow its kernel or its
+    /// machine is.
     pub(crate) fn check_hung_guard(&mut self, world: &World, index: usize) {
         let machine = &world.machines[index];
         if let Some(guard) = machine.guard.as_ref().filter(|guard| !guard.stopped)
             && world.now > guard.running_since.max(machine.back_since) + GUARD_HEARTBEAT * 3
         {
-            self.report(world.now, format!("n{} takes its guard for hung although it works", index + 1));
+            self.report(
+                world.now,
+                format!("n{} takes its guard for hung although it works", index + 1),
+            );
         }
     }
 
@@ -173,9 +233,12 @@ impl Invariants {
             let answering = machines
                 .filter(|(_, machine)| machine.runs() && machine.kernel.answers(vip))
                 .map(|(index, _)| index);
-            for (a, b) in
-                answering.clone().flat_map(|a| answering.clone().filter(move |b| a < *b).map(move |b| (a, b)))
-            {
+            for (a, b) in answering.clone().flat_map(|a| {
+                answering
+                    .clone()
+                    .filter(move |b| a < *b)
+                    .map(move |b| (a, b))
+            }) {
                 let since = before.get(&(vip, a, b)).copied();
                 if let Some(promise) = self.broken_promise(world, [a, b], since) {
                     self.report(
@@ -193,17 +256,29 @@ impl Invariants {
                     .connected_since(a, b)
                     .max(world.machines[a].back_since)
                     .max(world.machines[b].back_since);
-                self.longest_double = self.longest_double.max(world.now.since(reunited_at.max(*since)));
+                self.longest_double = self
+                    .longest_double
+                    .max(world.now.since(reunited_at.max(*since)));
             }
         }
         self.double_at = Some(world.now);
     }
 
-    /// The main invariant. The kernels of two machines answer for the same VIP; `since` is `None` if that has just begun.
-    fn broken_promise(&self, world: &World, pair: [usize; 2], since: Option<Time>) -> Option<&'static str> {
-        let is_recent = |at: Option<Time>| at.is_some_and(|at| world.now < at + time_to_effect(world));
+    /// The main invariant. The kernels of two machines answer for the same VIP; `since` is `None`
+    /// if that has just begun.
+    fn broken_promise(
+        &self,
+        world: &World,
+        pair: [usize; 2],
+        since: Option<Time>,
+    ) -> Option<&'static str> {
+        let is_recent =
+            |at: Option<Time>| at.is_some_and(|at| world.now < at + time_to_effect(world));
         let Some(since) = since else {
-            if pair.iter().any(|index| is_recent(assumption_broken_at(world, *index))) {
+            if pair
+                .iter()
+                .any(|index| is_recent(assumption_broken_at(world, *index)))
+            {
                 return None;
             }
             if world.common.majority && has_fence(world) {
@@ -223,27 +298,48 @@ impl Invariants {
             network.quality.loss == 0 && network.quality.reordered == 0 && !network.drops_messages;
         let working_since = |index: usize| {
             let machine = Some(&world.machines[index]).filter(|machine| machine.link)?;
-            Some(self.whole_since[index]?.max(machine.back_since).max(machine.hindered_until(world.now)))
+            Some(
+                self.whole_since[index]?
+                    .max(machine.back_since)
+                    .max(machine.hindered_until(world.now)),
+            )
         };
         let connected_since = network.connected_since(a, b).max(network.healed_at);
-        Some(connected_since.max(working_since(a)?).max(working_since(b)?))
-            .filter(|_| loses_nothing && network.connects(a, b))
+        Some(
+            connected_since
+                .max(working_since(a)?)
+                .max(working_since(b)?),
+        )
+        .filter(|_| loses_nothing && network.connects(a, b))
     }
 
-    /// P3: the kernel of a daemon that is dead or hangs stops answering with the fence; without one, with the address lifetime.
+    /// P3: the kernel of a daemon that is dead or hangs stops answering with the fence; without
+    /// one, with the address lifetime.
     fn check_stale_address(&mut self, world: &World, index: usize) {
         let machine = &world.machines[index];
-        let since = machine.daemon_ran_at.max(machine.hindered_until(world.now)).max(machine.back_since);
-        let limit = if has_fence(world) { world.timing.fence() } else { world.timing.stale_time() };
+        let since = machine
+            .daemon_ran_at
+            .max(machine.hindered_until(world.now))
+            .max(machine.back_since);
+        let limit = if has_fence(world) {
+            world.timing.fence()
+        } else {
+            world.timing.stale_time()
+        };
         if world.now > since + limit * 11 / 10 {
-            self.report(world.now, format!("n{} answers without a daemon since {since:?}", index + 1));
+            self.report(
+                world.now,
+                format!("n{} answers without a daemon since {since:?}", index + 1),
+            );
         }
     }
 
     /// A core that advertises a VIP as active has the address in its kernel.
     fn check_advertised_state(&mut self, world: &World, index: usize) {
         let machine = &world.machines[index];
-        let Some(daemon) = machine.daemon.as_ref().filter(|_| machine.daemon_runs()) else { return };
+        let Some(daemon) = machine.daemon.as_ref().filter(|_| machine.daemon_runs()) else {
+            return;
+        };
         for (vip, advertised_since) in daemon.advertised_since.iter().enumerate() {
             if daemon.advertised_active >> vip & 1 == 0 || machine.kernel.answers(vip) {
                 continue;
@@ -262,8 +358,13 @@ impl Invariants {
             } else {
                 WITHOUT_GUARD.max(world.timing.hold())
             };
-            // When grants are about to expire, no beacon is sent, so the fence closes before the hold ends.
-            let grants = if world.common.majority { world.common.interval } else { Duration::ZERO };
+            // When grants are about to expire, no beacon is sent, so the fence closes before the
+            // hold ends.
+            let grants = if world.common.majority {
+                world.common.interval
+            } else {
+                Duration::ZERO
+            };
             if world.now.since(since) > REPORT_DELAY + guard + grants + world.wake_up_delay {
                 let text = format!(
                     "n{} advertises a VIP as active, but its kernel does not answer since {since:?}",
@@ -279,7 +380,8 @@ fn has_fence(world: &World) -> bool {
     world.common.fenced && !world.has_lost_fence
 }
 
-/// How long after a loss the second holder can appear: within the claim. Without probes, the silence before the claim counts, too.
+/// How long after a loss the second holder can appear: within the claim. Without probes, the
+/// silence before the claim counts, too.
 fn time_to_effect(world: &World) -> Duration {
     let silence = if world.common.probe_method == ProbeMethod::Timeout {
         world.timing.stale_time()
@@ -294,10 +396,16 @@ fn time_to_yield(world: &World) -> Duration {
     world.common.interval * 11 / 10 + ROUND_TRIPS + world.wake_up_delay
 }
 
-/// When a machine's clock has last stood still (A3), or its kernel has not done in time what the guard requested (A4).
+/// When a machine's clock has last stood still (A3), or its kernel has not done in time what the
+/// guard requested (A4).
 fn assumption_broken_at(world: &World, index: usize) -> Option<Time> {
     let machine = &world.machines[index];
     let refused_at = machine.kernel.refuses.map_or(Time::ZERO, |_| world.now);
-    Some(machine.clock_stood_until.max(machine.answered_late_at).max(refused_at))
-        .filter(|at| *at != Time::ZERO)
+    Some(
+        machine
+            .clock_stood_until
+            .max(machine.answered_late_at)
+            .max(refused_at),
+    )
+    .filter(|at| *at != Time::ZERO)
 }

@@ -1,11 +1,12 @@
-//! Tests of `invariants` and `converged`: every test puts a cluster into a wrong state, which has to be reported.
+//! Tests of `invariants` and `converged`: every test puts a cluster into a wrong state, which has
+//! to be reported.
 
 use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
 use chinthe_core::{
-    AdminState, Cause, Input, Output, Override, OverrideTarget, OverrideValue, Placement, Stamp, Transition,
-    Verdict, VipState,
+    AdminState, Cause, Input, Output, Override, OverrideTarget, OverrideValue, Placement, Stamp,
+    Transition, Verdict, VipState,
 };
 
 use crate::converged::{check_announced_takeovers, check_shares, converged};
@@ -21,7 +22,10 @@ const DRAIN: OverrideValue = OverrideValue::State(AdminState::Drain);
 /// Three nodes. The first one has the highest priority and holds the VIP.
 fn cluster(common: &Common) -> World {
     let service = (common.backends > 0).then_some(0);
-    let nodes = [102, 101, 100].map(|priority| Node { service, ..Node::plain(priority) });
+    let nodes = [102, 101, 100].map(|priority| Node {
+        service,
+        ..Node::plain(priority)
+    });
     let mut world = World::new(1, &nodes, common, &[0; 3], Trace::silent());
     (0..3).for_each(|index| world.start(index));
     world.run_to(world.now + Duration::from_millis(8200));
@@ -34,31 +38,62 @@ fn cluster(common: &Common) -> World {
 fn add_address(world: &mut World, machine: usize) {
     let local = world.local(machine);
     let mut random = world.random.clone();
-    world.machines[machine].kernel.set(0, Entry::Hidden, None, world.now);
-    world.machines[machine].kernel.lease(0, Entry::Address, local, world.now, &mut random);
+    world.machines[machine]
+        .kernel
+        .set(0, Entry::Hidden, None, world.now);
+    world.machines[machine]
+        .kernel
+        .lease(0, Entry::Address, local, world.now, &mut random);
 }
 
 /// Removes the VIP's address from a machine's kernel without a notification of its guard.
 fn remove_address(world: &mut World, machine: usize) {
-    world.machines[machine].kernel.set(0, Entry::Address, None, world.now);
+    world.machines[machine]
+        .kernel
+        .set(0, Entry::Address, None, world.now);
 }
 
 /// Passes an override to some nodes only.
-fn apply_override(world: &mut World, machines: &[usize], target: &OverrideTarget, value: OverrideValue) {
-    let stamp = Stamp { milliseconds: world.wall_clock(0), writer: member(0) };
-    let entry = Override { value, stamp, expires_unix_ms: None, expires_at: None };
+fn apply_override(
+    world: &mut World,
+    machines: &[usize],
+    target: &OverrideTarget,
+    value: OverrideValue,
+) {
+    let stamp = Stamp {
+        milliseconds: world.wall_clock(0),
+        writer: member(0),
+    };
+    let entry = Override {
+        value,
+        stamp,
+        expires_unix_ms: None,
+        expires_at: None,
+    };
     for machine in machines {
-        world.send_input_now(*machine, Input::Override { target: target.clone(), entry });
+        world.send_input_now(
+            *machine,
+            Input::Override {
+                target: target.clone(),
+                entry,
+            },
+        );
     }
 }
 
 fn node_target(index: usize) -> OverrideTarget {
-    OverrideTarget::Node { node: node_name(index) }
+    OverrideTarget::Node {
+        node: node_name(index),
+    }
 }
 
 /// Lets a machine's core order a new hold.
 fn acquire(world: &mut World, index: usize) {
-    let order = VipOrder::Hold { until: world.local(index), term: 9, opens_fence: false };
+    let order = VipOrder::Hold {
+        until: world.local(index),
+        term: 9,
+        opens_fence: false,
+    };
     world.carry_out(index, Output::Order(vip_id(0), order));
 }
 
@@ -74,7 +109,10 @@ fn assert_violation(world: &World, expected: &str) {
 #[track_caller]
 fn assert_not_converged(world: &World, expected: &str) {
     let result = converged(world);
-    assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{result:?}");
+    assert!(
+        result.as_ref().is_err_and(|error| error.contains(expected)),
+        "{result:?}"
+    );
 }
 
 #[test]
@@ -98,9 +136,18 @@ fn two_holders_after_a_loss_are_reported_only_if_they_stay() {
 
 #[test]
 fn an_address_that_outlasts_the_fence_of_a_dead_daemon_is_reported() {
-    let mut world = cluster(&Common { fenced: true, ..Common::plain(INTERVAL) });
-    world.inject(&Fault::Kill { machine: 0, daemon: true, guard: true });
-    world.machines[0].kernel.set(0, Entry::Fenced, None, world.now);
+    let mut world = cluster(&Common {
+        fenced: true,
+        ..Common::plain(INTERVAL)
+    });
+    world.inject(&Fault::Kill {
+        machine: 0,
+        daemon: true,
+        guard: true,
+    });
+    world.machines[0]
+        .kernel
+        .set(0, Entry::Fenced, None, world.now);
     world.run_to(world.now + INTERVAL * 5);
     assert_violation(&world, "n1 answers without a daemon");
 }
@@ -127,7 +174,12 @@ fn a_healthy_holder_that_yields_without_draining_is_reported() {
 fn a_takeover_that_is_announced_and_does_not_happen_is_reported() {
     let mut world = cluster(&Common::plain(INTERVAL));
     let pin = OverrideValue::Holder(Some(member(1)));
-    apply_override(&mut world, &[1], &OverrideTarget::Vip { vip: vip_name(0) }, pin);
+    apply_override(
+        &mut world,
+        &[1],
+        &OverrideTarget::Vip { vip: vip_name(0) },
+        pin,
+    );
     world.run_to(world.now + Duration::from_secs(1));
     let result = check_announced_takeovers(&world, 0);
     assert!(result.is_err_and(|error| error.contains("announces a takeover by n2")));
@@ -136,7 +188,11 @@ fn a_takeover_that_is_announced_and_does_not_happen_is_reported() {
 #[test]
 fn two_holders_in_a_split_network_are_reported_only_with_a_quorum() {
     for majority in [true, false] {
-        let mut world = cluster(&Common { majority, fenced: true, ..Common::plain(INTERVAL) });
+        let mut world = cluster(&Common {
+            majority,
+            fenced: true,
+            ..Common::plain(INTERVAL)
+        });
         world.network.partition(&[0, 1, 2, 0, 0], world.now);
         world.record_loss("probe");
         add_address(&mut world, 1);
@@ -154,7 +210,10 @@ fn an_active_vip_without_an_address_in_the_kernel_is_reported() {
     let mut world = cluster(&Common::plain(INTERVAL));
     remove_address(&mut world, 0);
     world.run_to(world.now + Duration::from_millis(50));
-    assert_violation(&world, "n1 advertises a VIP as active, but its kernel does not answer");
+    assert_violation(
+        &world,
+        "n1 advertises a VIP as active, but its kernel does not answer",
+    );
 }
 
 #[test]
@@ -204,7 +263,12 @@ fn a_drained_node_that_acquires_or_holds_the_vip_is_reported() {
 fn a_vip_that_is_not_on_the_node_to_which_it_is_pinned_is_reported() {
     let mut world = cluster(&Common::plain(INTERVAL));
     let vip = OverrideTarget::Vip { vip: vip_name(0) };
-    apply_override(&mut world, &[0, 1, 2], &vip, OverrideValue::Holder(Some(member(2))));
+    apply_override(
+        &mut world,
+        &[0, 1, 2],
+        &vip,
+        OverrideValue::Holder(Some(member(2))),
+    );
     world.run_to(world.now + Duration::from_secs(1));
     assert_eq!(converged(&world), Ok(vec![Some(2)]));
     remove_address(&mut world, 2);
@@ -226,20 +290,35 @@ fn a_holder_that_reaches_fewer_backends_and_a_missing_health_view_are_reported()
     world.run_to(world.now + Duration::from_secs(5));
     assert_eq!(converged(&world), Ok(vec![Some(1)]), "n1 has yielded");
     let verdicts = vec![Verdict::Up, Verdict::Up];
-    world.send_input_now(2, Input::HealthViews { member: member(0), service: SERVICE_ID, verdicts });
+    world.send_input_now(
+        2,
+        Input::HealthViews {
+            member: member(0),
+            service: SERVICE_ID,
+            verdicts,
+        },
+    );
     assert_not_converged(&world, "n3 lacks the verdict of n1 on backend 0");
 }
 
 #[test]
 fn a_witness_that_acquires_the_vip_is_reported() {
-    let mut world = cluster(&Common { majority: true, witness: Some(2), ..Common::plain(INTERVAL) });
+    let mut world = cluster(&Common {
+        majority: true,
+        witness: Some(2),
+        ..Common::plain(INTERVAL)
+    });
     acquire(&mut world, 2);
     assert_violation(&world, "n3 acquires a VIP although it is a witness");
 }
 
 #[test]
 fn shares_of_spread_vips_that_differ_by_two_are_reported() {
-    let common = Common { placement: Placement::Spread, vips: 2, ..Common::plain(INTERVAL) };
+    let common = Common {
+        placement: Placement::Spread,
+        vips: 2,
+        ..Common::plain(INTERVAL)
+    };
     let nodes = [100; 3].map(Node::plain);
     let mut world = World::new(1, &nodes, &common, &[0; 3], Trace::silent());
     (0..3).for_each(|index| world.start(index));
@@ -253,7 +332,11 @@ fn shares_of_spread_vips_that_differ_by_two_are_reported() {
 #[test]
 fn the_address_that_a_dead_node_leaves_behind_is_no_violation() {
     let mut world = cluster(&Common::plain(INTERVAL));
-    let kill = Fault::Kill { machine: 0, daemon: true, guard: true };
+    let kill = Fault::Kill {
+        machine: 0,
+        daemon: true,
+        guard: true,
+    };
     world.inject_for(&kill, Duration::from_secs(6));
     assert_eq!(world.invariants.violations, []);
     assert_eq!(converged(&world), Ok(vec![Some(1)]));

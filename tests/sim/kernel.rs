@@ -1,7 +1,7 @@
 //! The VIPs in a machine's kernel: their leases, the fence, and the rules that hide draining VIPs.
 //!
-//! All of them outlast the processes that have set them, which is why a dead node's kernel can still answer for a VIP. Times are
-//! by the machine's clock unless stated otherwise.
+//! All of them outlast the processes that have set them, which is why a dead node's kernel can
+//! still answer for a VIP. Times are by the machine's clock unless stated otherwise.
 
 use std::time::Duration;
 
@@ -106,8 +106,20 @@ impl Kernel {
     }
 
     /// Adds an address or renews its lease.
-    pub(crate) fn lease(&mut self, vip: usize, entry: Entry, local: Time, now: Time, random: &mut Random) {
-        self.set(vip, entry, Some(local + random.between(self.lease.0, self.lease.1)), now);
+    pub(crate) fn lease(
+        &mut self,
+        vip: usize,
+        entry: Entry,
+        local: Time,
+        now: Time,
+        random: &mut Random,
+    ) {
+        self.set(
+            vip,
+            entry,
+            Some(local + random.between(self.lease.0, self.lease.1)),
+            now,
+        );
     }
 
     /// The machine loses its power.
@@ -120,7 +132,11 @@ impl Kernel {
 
     /// A beacon keeps an open fence open. It does not open a closed one.
     pub(crate) fn record_beacon(&mut self, until: Time) {
-        for vip in self.vips.iter_mut().filter(|vip| vip.has(Entry::Fenced) && vip.is_open()) {
+        for vip in self
+            .vips
+            .iter_mut()
+            .filter(|vip| vip.has(Entry::Fenced) && vip.is_open())
+        {
             vip.ends[Entry::FenceOpen as usize] = Some(until);
         }
     }
@@ -130,8 +146,11 @@ impl Kernel {
         let mut has_removed_address = false;
         for index in 0..self.vips.len() {
             let vip = &mut self.vips[index];
-            has_removed_address |= vip.ends[Entry::Address as usize].is_some_and(|end| local >= end);
-            vip.ends.iter_mut().for_each(|end| _ = end.take_if(|end| local >= *end));
+            has_removed_address |=
+                vip.ends[Entry::Address as usize].is_some_and(|end| local >= end);
+            vip.ends
+                .iter_mut()
+                .for_each(|end| _ = end.take_if(|end| local >= *end));
             self.update(index, now);
         }
         has_removed_address

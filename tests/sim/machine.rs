@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac, MemberId,
-    PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings, Time,
-    Tracked, VipId, VipSettings, Weight,
+    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac,
+    MemberId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings,
+    Settings, Time, Tracked, VipId, VipSettings, Weight,
 };
 
 use crate::daemon::Daemon;
@@ -85,13 +85,22 @@ pub(crate) struct PathFaults {
 
 impl Common {
     pub(crate) fn timing(&self) -> Timing {
-        Timing { interval: self.interval, hang_timeout: self.hang_timeout }
+        Timing {
+            interval: self.interval,
+            hang_timeout: self.hang_timeout,
+        }
     }
 
     /// One VIP, with the defaults of the program.
     pub(crate) fn defaults(majority: bool) -> Self {
         let plain = Self::plain(Duration::from_millis(100));
-        Self { hang_timeout: Duration::from_secs(2), fenced: true, crowd: 6, majority, ..plain }
+        Self {
+            hang_timeout: Duration::from_secs(2),
+            fenced: true,
+            crowd: 6,
+            majority,
+            ..plain
+        }
     }
 
     /// One VIP, and a service without backends. The test reports the results of checks.
@@ -140,7 +149,12 @@ pub(crate) struct Node {
 impl Node {
     /// A node that preempts and tracks nothing.
     pub(crate) fn plain(base_priority: u8) -> Self {
-        Self { base_priority, preempt: true, service: None, checks: Vec::new() }
+        Self {
+            base_priority,
+            preempt: true,
+            service: None,
+            checks: Vec::new(),
+        }
     }
 }
 
@@ -166,8 +180,8 @@ pub(crate) struct Machine {
     pub(crate) kernel: Kernel,
     /// Until when an action of the guard was delayed, or the kernel has refused it.
     pub(crate) delayed_until: Time,
-    /// When the kernel last began to answer for a VIP through such an action. No guard can prevent that: the delay can come after
-    /// its last look at the clock.
+    /// When the kernel last began to answer for a VIP through such an action. No guard can prevent
+    /// that: the delay can come after its last look at the clock.
     pub(crate) answered_late_at: Time,
     pub(crate) path_faults: PathFaults,
     /// When its daemon last began a round.
@@ -175,7 +189,8 @@ pub(crate) struct Machine {
     /// A stall that waits for its moment.
     pub(crate) stall: Option<Stall>,
     pub(crate) daemon: Option<Daemon>,
-    /// A guard whose daemon is dead runs until it has removed the addresses, or until the next daemon starts.
+    /// A guard whose daemon is dead runs until it has removed the addresses, or until the next
+    /// daemon starts.
     pub(crate) guard: Option<Box<GuardProcess>>,
     /// When the daemon wakes up by itself.
     pub(crate) daemon_wakes_at: Option<Time>,
@@ -239,7 +254,10 @@ impl Machine {
 
     /// Whether the daemon and its guard run, and the kernel does what the guard requests.
     pub(crate) fn is_whole(&self, now: Time) -> bool {
-        let is_responsive = self.guard.as_ref().is_some_and(|guard| guard.is_responsive(now));
+        let is_responsive = self
+            .guard
+            .as_ref()
+            .is_some_and(|guard| guard.is_responsive(now));
         self.daemon_runs() && is_responsive && self.kernel.refuses.is_none()
     }
 
@@ -249,13 +267,18 @@ impl Machine {
 
     /// The latest moment at which the guard could not do what it had decided.
     pub(crate) fn hindered_until(&self, now: Time) -> Time {
-        if self.kernel.refuses.is_some() { now } else { self.delayed_until }
+        if self.kernel.refuses.is_some() {
+            now
+        } else {
+            self.delayed_until
+        }
     }
 }
 
 const MILLION: i64 = 1_000_000;
 
-/// A machine's monotonic clock. It runs slightly too fast or too slow, and can stand still while the machine is paused.
+/// A machine's monotonic clock. It runs slightly too fast or too slow, and can stand still while
+/// the machine is paused.
 #[derive(Debug, Clone)]
 pub(crate) struct Clock {
     /// Its value when the simulation's clock shows zero.
@@ -268,7 +291,11 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn new(offset: Duration, rate: i32) -> Self {
-        Self { offset: offset.as_nanos() as i64, rate: rate.into(), stood: Duration::ZERO }
+        Self {
+            offset: offset.as_nanos() as i64,
+            rate: rate.into(),
+            stood: Duration::ZERO,
+        }
     }
 
     /// Converts simulation time to the machine's time.
@@ -277,7 +304,8 @@ impl Clock {
         Time::from_nanos((self.offset + run + (run * self.rate).div_euclid(MILLION)) as u64)
     }
 
-    /// Converts the machine's time to the first moment of simulation time at which the clock shows it.
+    /// Converts the machine's time to the first moment of simulation time at which the clock shows
+    /// it.
     pub(crate) fn global(&self, local: Time) -> Time {
         let run = (local.as_nanos() as i64 - self.offset).max(0) * MILLION;
         // Rounded up, so that no process wakes too early.
@@ -298,27 +326,47 @@ fn a_process_that_waits_for_a_local_time_wakes_when_the_clock_shows_it() {
         for step in 0..1000 {
             let local = Time::from_nanos(1_000_000_000_000 + step * 7_777_777);
             let at = clock.global(local);
-            assert!(clock.local(at) >= local && clock.local(at).since(local) < Duration::from_nanos(3));
+            assert!(
+                clock.local(at) >= local && clock.local(at).since(local) < Duration::from_nanos(3)
+            );
         }
     }
 }
 
 /// The core's settings of a node.
-pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, common: &Common) -> Settings {
+pub(crate) fn settings(
+    index: usize,
+    nodes: usize,
+    node: &Node,
+    config: u64,
+    common: &Common,
+) -> Settings {
     let is_witness = common.witness == Some(index);
     let mut track = Vec::new();
     if !is_witness {
-        track.extend(node.service.map(|weight| (Tracked::Service(SERVICE_ID), weight_of(weight, false))));
+        track.extend(
+            node.service
+                .map(|weight| (Tracked::Service(SERVICE_ID), weight_of(weight, false))),
+        );
         for (check, (weight, reverse)) in node.checks.iter().enumerate() {
-            track.push((Tracked::Check(check_id(check)), weight_of(*weight, *reverse)));
+            track.push((
+                Tracked::Check(check_id(check)),
+                weight_of(*weight, *reverse),
+            ));
         }
     }
     let path_check = common.path_checks.map(|listens| {
         let listen: Vec<SocketAddr> = match listens {
             Listens::Everywhere => vec![([0; 4], 80).into()],
-            Listens::OnVips => (0..common.vips).map(|vip| (vip_address(vip), 80).into()).collect(),
+            Listens::OnVips => (0..common.vips)
+                .map(|vip| (vip_address(vip), 80).into())
+                .collect(),
         };
-        PathCheckSettings { listeners: listen.clone(), listen, ..PathCheckSettings::default() }
+        PathCheckSettings {
+            listeners: listen.clone(),
+            listen,
+            ..PathCheckSettings::default()
+        }
     });
     let services = (!is_witness).then(|| ServiceSettings {
         drain_timeout: Duration::from_secs(3600),
@@ -360,22 +408,38 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         checks_spreading: false,
         is_routed: false,
     };
-    let check = |check: usize| CheckSettings { id: check_id(check), rise: common.rise, fall: common.fall };
+    let check = |check: usize| CheckSettings {
+        id: check_id(check),
+        rise: common.rise,
+        fall: common.fall,
+    };
     Settings {
         me: member(index),
         name: node_name(index),
         address: address(index),
         version: String::new(),
-        sync_timeout: if common.gossip.is_some() { SYNC_TIMEOUT } else { Duration::ZERO },
+        sync_timeout: if common.gossip.is_some() {
+            SYNC_TIMEOUT
+        } else {
+            Duration::ZERO
+        },
         config: config.to_be_bytes(),
         majority_of: common.majority.then_some(nodes as u16),
         hang_timeout: common.hang_timeout,
         witness: is_witness,
-        expected_peers: if common.one_seed { usize::from(index > 0) } else { nodes - 1 },
+        expected_peers: if common.one_seed {
+            usize::from(index > 0)
+        } else {
+            nodes - 1
+        },
         small_cluster_peers: common.crowd,
         vips: (0..common.vips).map(vip).collect(),
         services: services.into_iter().collect(),
-        checks: if is_witness { Vec::new() } else { (0..node.checks.len()).map(check).collect() },
+        checks: if is_witness {
+            Vec::new()
+        } else {
+            (0..node.checks.len()).map(check).collect()
+        },
     }
 }
 
@@ -458,5 +522,7 @@ pub(crate) fn incarnation(number: u64) -> Incarnation {
 
 /// The number of the process with this incarnation.
 pub(crate) fn process_number(incarnation: Incarnation) -> u64 {
-    incarnation.0[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+    incarnation.0[..8]
+        .iter()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte))
 }

@@ -1,4 +1,5 @@
-//! The network between machines and clients: which stations reach each other, and what happens to a packet.
+//! The network between machines and clients: which stations reach each other, and what happens to a
+//! packet.
 //!
 //! Stations are numbered: first the machines, then the clients.
 
@@ -107,25 +108,38 @@ impl Network {
     }
 
     /// The delays after which a packet arrives: none if it is lost, two if it is duplicated.
-    pub(crate) fn transport(&self, from: usize, to: usize, random: &mut Random) -> [Option<Duration>; 2] {
+    pub(crate) fn transport(
+        &self,
+        from: usize,
+        to: usize,
+        random: &mut Random,
+    ) -> [Option<Duration>; 2] {
         if !self.passes(from, to) || random.per_mille(self.quality.loss) {
             return [None, None];
         }
         let mut delay = || {
             let reordered = random.per_mille(self.quality.reordered);
-            let extra = if reordered { REORDER_DELAY } else { Duration::ZERO };
+            let extra = if reordered {
+                REORDER_DELAY
+            } else {
+                Duration::ZERO
+            };
             self.quality.delay + random.up_to(self.quality.jitter + extra)
         };
         let first = delay();
         let second = delay();
-        [Some(first), random.per_mille(self.quality.duplicates).then_some(second)]
+        [
+            Some(first),
+            random.per_mille(self.quality.duplicates).then_some(second),
+        ]
     }
 }
 
 /// Datagrams with a counter this far behind the latest one are refused.
 const REPLAY_WINDOW: u64 = 128;
 
-/// A node's replay protection: it accepts every datagram once, and only from a sender's proven incarnation.
+/// A node's replay protection: it accepts every datagram once, and only from a sender's proven
+/// incarnation.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplayFilter {
     senders: BTreeMap<usize, Sender>,
@@ -151,12 +165,20 @@ pub(crate) enum Verdict {
 
 impl ReplayFilter {
     pub(crate) fn check(&mut self, from: usize, incarnation: u64, counter: u64) -> Verdict {
-        let Some(sender) = self.senders.get_mut(&from).filter(|s| s.incarnation == incarnation) else {
+        let Some(sender) = self
+            .senders
+            .get_mut(&from)
+            .filter(|s| s.incarnation == incarnation)
+        else {
             return Verdict::Unproven;
         };
         if counter > sender.highest {
             let ahead = counter - sender.highest;
-            sender.seen = if ahead < REPLAY_WINDOW { sender.seen << ahead | 1 } else { 1 };
+            sender.seen = if ahead < REPLAY_WINDOW {
+                sender.seen << ahead | 1
+            } else {
+                1
+            };
             sender.highest = counter;
             return Verdict::Accepted;
         }
@@ -168,13 +190,25 @@ impl ReplayFilter {
         Verdict::Accepted
     }
 
-    /// Records that a sender has answered a challenge. Returns whether the incarnation is new. Everything that was sent before the
-    /// proof can be a recording.
+    /// Records that a sender has answered a challenge. Returns whether the incarnation is new.
+    /// Everything that was sent before the proof can be a recording.
     pub(crate) fn record_proof(&mut self, from: usize, incarnation: u64, counter: u64) -> bool {
-        if self.senders.get(&from).is_some_and(|sender| sender.incarnation >= incarnation) {
+        if self
+            .senders
+            .get(&from)
+            .is_some_and(|sender| sender.incarnation >= incarnation)
+        {
             return false;
         }
-        self.senders.insert(from, Sender { incarnation, guard: 0, highest: counter, seen: u128::MAX });
+        self.senders.insert(
+            from,
+            Sender {
+                incarnation,
+                guard: 0,
+                highest: counter,
+                seen: u128::MAX,
+            },
+        );
         true
     }
 
@@ -187,6 +221,8 @@ impl ReplayFilter {
 
     /// Whether a guard may resign on behalf of a member.
     pub(crate) fn accepts_guard(&self, from: usize, guard: u64) -> bool {
-        self.senders.get(&from).is_some_and(|sender| sender.guard == guard)
+        self.senders
+            .get(&from)
+            .is_some_and(|sender| sender.guard == guard)
     }
 }

@@ -1,4 +1,5 @@
-//! Holders that other nodes can't reach through the VIP. The cores choose who checks what, and the tests supply the results.
+//! Holders that other nodes can't reach through the VIP. The cores choose who checks what, and the
+//! tests supply the results.
 
 use std::time::Duration;
 
@@ -28,30 +29,46 @@ struct Faults<'a> {
 }
 
 fn checked(majority: bool) -> Common {
-    Common { path_checks: Some(Listens::Everywhere), ..Common::defaults(majority) }
+    Common {
+        path_checks: Some(Listens::Everywhere),
+        ..Common::defaults(majority)
+    }
 }
 
-/// Runs the checks for some seconds. Returns the machines that have held the VIP, in their order, and the highest number of nodes
-/// that have checked it at once.
+/// Runs the checks for some seconds. Returns the machines that have held the VIP, in their order,
+/// and the highest number of nodes that have checked it at once.
 fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usize) {
     for machine in 0..world.machines.len() {
-        let [as_holder, ports, as_checker, has_no_results] =
-            [faults.as_holder, faults.ports, faults.as_checker, faults.has_no_results_of]
-                .map(|list| list.contains(&machine));
+        let [as_holder, ports, as_checker, has_no_results] = [
+            faults.as_holder,
+            faults.ports,
+            faults.as_checker,
+            faults.has_no_results_of,
+        ]
+        .map(|list| list.contains(&machine));
         world.inject(&Fault::Paths {
             machine,
-            faults: PathFaults { as_holder, ports, as_checker, has_no_results },
+            faults: PathFaults {
+                as_holder,
+                ports,
+                as_checker,
+                has_no_results,
+            },
         });
     }
-    let (end, mut holders, mut most_checks) = (world.now + Duration::from_secs(seconds), Vec::new(), 0);
+    let (end, mut holders, mut most_checks) =
+        (world.now + Duration::from_secs(seconds), Vec::new(), 0);
     while world.now < end {
         let checks = world
             .machines
             .iter()
             .flat_map(|machine| &machine.daemon)
             .flat_map(|daemon| daemon.path_checks.values());
-        most_checks =
-            most_checks.max(checks.filter(|(check, _)| matches!(check.path.way, Way::Vip { .. })).count());
+        most_checks = most_checks.max(
+            checks
+                .filter(|(check, _)| matches!(check.path.way, Way::Vip { .. }))
+                .count(),
+        );
         holders.extend(world.machines.iter().position(|machine| machine.answers(0)));
         world.run_to(world.now + STEP);
     }
@@ -69,38 +86,106 @@ fn a_failed_path_moves_a_vip_at_most_once_and_only_to_a_node_that_may_be_better(
     let all = &[0, 1, 2, 3];
     let rows: [(&str, usize, Faults<'_>, &[usize]); 8] = [
         ("no fault", 4, Faults::default(), &[0]),
-        ("the holder", 2, Faults { as_holder: &[0], ..Faults::default() }, &[0, 1]),
-        ("the holder of a larger cluster", 4, Faults { as_holder: &[0], ..Faults::default() }, &[0, 1]),
-        ("every holder", 4, Faults { as_holder: all, ..Faults::default() }, &[0, 1]),
+        (
+            "the holder",
+            2,
+            Faults {
+                as_holder: &[0],
+                ..Faults::default()
+            },
+            &[0, 1],
+        ),
+        (
+            "the holder of a larger cluster",
+            4,
+            Faults {
+                as_holder: &[0],
+                ..Faults::default()
+            },
+            &[0, 1],
+        ),
+        (
+            "every holder",
+            4,
+            Faults {
+                as_holder: all,
+                ..Faults::default()
+            },
+            &[0, 1],
+        ),
         (
             "a firewall that admits no node",
             4,
-            Faults { as_holder: all, ports: all, ..Faults::default() },
+            Faults {
+                as_holder: all,
+                ports: all,
+                ..Faults::default()
+            },
             &[0],
         ),
         (
             "the holder and the best backup",
             4,
-            Faults { as_holder: &[0, 1], ports: &[0, 1], ..Faults::default() },
+            Faults {
+                as_holder: &[0, 1],
+                ports: &[0, 1],
+                ..Faults::default()
+            },
             &[0, 2],
         ),
-        ("one of the nodes that check", 4, Faults { as_checker: &[1], ..Faults::default() }, &[0]),
-        ("the only backup", 2, Faults { as_checker: &[1], ports: &[1], ..Faults::default() }, &[0]),
+        (
+            "one of the nodes that check",
+            4,
+            Faults {
+                as_checker: &[1],
+                ..Faults::default()
+            },
+            &[0],
+        ),
+        (
+            "the only backup",
+            2,
+            Faults {
+                as_checker: &[1],
+                ports: &[1],
+                ..Faults::default()
+            },
+            &[0],
+        ),
     ];
     for (name, nodes, faults, expected) in rows {
         for (seed, majority) in [(1, false), (2, true)] {
             let mut world = cluster_with(nodes, seed, &checked(majority));
-            assert_eq!(run(&mut world, faults, 40).0, expected, "{name}, majority: {majority}");
+            assert_eq!(
+                run(&mut world, faults, 40).0,
+                expected,
+                "{name}, majority: {majority}"
+            );
         }
     }
 }
 
 #[test]
 fn a_holder_hands_over_once_to_a_node_that_can_not_be_measured() {
-    let mut world = cluster_with(2, 1, &Common { path_checks: Some(Listens::OnVips), ..checked(false) });
-    let faults = Faults { as_holder: &[1], as_checker: &[1], ..Faults::default() };
+    let mut world = cluster_with(
+        2,
+        1,
+        &Common {
+            path_checks: Some(Listens::OnVips),
+            ..checked(false)
+        },
+    );
+    let faults = Faults {
+        as_holder: &[1],
+        as_checker: &[1],
+        ..Faults::default()
+    };
     assert_eq!(run(&mut world, faults, 100).0, [0, 1]);
-    assert_eq!(failure(&world, 0), Some(PathFailure::Unresolved), "no check of the new hold has succeeded");
+    assert_eq!(
+        failure(&world, 0),
+        Some(PathFailure::Unresolved),
+        "no check of the new hold has succeeded"
+    );
     run(&mut world, Faults::default(), 2);
     assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
 }
@@ -108,8 +193,25 @@ fn a_holder_hands_over_once_to_a_node_that_can_not_be_measured() {
 #[test]
 fn a_holder_at_its_limit_of_connections_keeps_the_vip() {
     let mut world = cluster_with(2, 1, &checked(false));
-    world.send_input_now(0, Input::Clients(Clients { is_full: true, ..Clients::default() }));
-    assert_eq!(run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0, [0]);
+    world.send_input_now(
+        0,
+        Input::Clients(Clients {
+            is_full: true,
+            ..Clients::default()
+        }),
+    );
+    assert_eq!(
+        run(
+            &mut world,
+            Faults {
+                as_holder: &[0],
+                ..Faults::default()
+            },
+            5
+        )
+        .0,
+        [0]
+    );
 }
 
 #[test]
@@ -121,42 +223,123 @@ fn two_nodes_check_a_vip_however_many_there_are() {
 #[test]
 fn a_vip_returns_when_the_closed_ports_are_open_again() {
     let mut world = cluster_with(3, 1, &checked(false));
-    run(&mut world, Faults { as_holder: &[0], ports: &[0], ..Faults::default() }, 5);
+    run(
+        &mut world,
+        Faults {
+            as_holder: &[0],
+            ports: &[0],
+            ..Faults::default()
+        },
+        5,
+    );
     assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
     assert_eq!(run(&mut world, Faults::default(), 5).0, [1, 0]);
-    assert_eq!((failure(&world, 0), converged(&world)), (None, Ok(vec![Some(0)])));
+    assert_eq!(
+        (failure(&world, 0), converged(&world)),
+        (None, Ok(vec![Some(0)]))
+    );
 }
 
 #[test]
 fn a_node_that_has_failed_the_checks_replaces_a_holder_whose_priority_has_dropped() {
-    let nodes = [110, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
-    let mut world = cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..checked(false) });
-    assert_eq!(run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0, [0, 1]);
+    let nodes = [110, 100].map(|priority| Node {
+        checks: vec![(2, false)],
+        ..Node::plain(priority)
+    });
+    let mut world = cluster_of(
+        &nodes,
+        1,
+        &Common {
+            check_interval: Some(STEP),
+            ..checked(false)
+        },
+    );
+    assert_eq!(
+        run(
+            &mut world,
+            Faults {
+                as_holder: &[0],
+                ..Faults::default()
+            },
+            5
+        )
+        .0,
+        [0, 1]
+    );
     assert_eq!(run(&mut world, Faults::default(), 5).0, [1]);
-    world.inject(&Fault::Check { machine: 1, check: 0, succeeds: false });
+    world.inject(&Fault::Check {
+        machine: 1,
+        check: 0,
+        succeeds: false,
+    });
     assert_eq!(run(&mut world, Faults::default(), 10).0, [1, 0]);
 }
 
 #[test]
 fn a_node_that_has_failed_the_checks_comes_last_when_its_successor_fails() {
-    let nodes = [110, 101, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
-    let faults = Faults { as_holder: &[0], ..Faults::default() };
-    for fault in [Fault::PowerOff(1), Fault::Check { machine: 1, check: 0, succeeds: false }] {
-        let mut world = cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..checked(false) });
+    let nodes = [110, 101, 100].map(|priority| Node {
+        checks: vec![(2, false)],
+        ..Node::plain(priority)
+    });
+    let faults = Faults {
+        as_holder: &[0],
+        ..Faults::default()
+    };
+    for fault in [
+        Fault::PowerOff(1),
+        Fault::Check {
+            machine: 1,
+            check: 0,
+            succeeds: false,
+        },
+    ] {
+        let mut world = cluster_of(
+            &nodes,
+            1,
+            &Common {
+                check_interval: Some(STEP),
+                ..checked(false)
+            },
+        );
         assert_eq!(run(&mut world, faults, 5).0, [0, 1]);
         world.inject(&fault);
         let holders = run(&mut world, faults, 10).0;
-        assert!(!holders.contains(&0) && holders.ends_with(&[2]), "{fault:?}: {holders:?}");
+        assert!(
+            !holders.contains(&0) && holders.ends_with(&[2]),
+            "{fault:?}: {holders:?}"
+        );
     }
 }
 
 #[test]
 fn a_vip_does_not_end_on_a_node_that_fails_the_checks_however_often_its_successor_is_weakened() {
-    let nodes = [110, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
-    let mut world = cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..checked(false) });
+    let nodes = [110, 100].map(|priority| Node {
+        checks: vec![(2, false)],
+        ..Node::plain(priority)
+    });
+    let mut world = cluster_of(
+        &nodes,
+        1,
+        &Common {
+            check_interval: Some(STEP),
+            ..checked(false)
+        },
+    );
     for succeeds in [true, false].repeat(5) {
-        world.inject(&Fault::Check { machine: 1, check: 0, succeeds });
-        let holders = run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0;
+        world.inject(&Fault::Check {
+            machine: 1,
+            check: 0,
+            succeeds,
+        });
+        let holders = run(
+            &mut world,
+            Faults {
+                as_holder: &[0],
+                ..Faults::default()
+            },
+            5,
+        )
+        .0;
         assert_eq!(holders.last(), Some(&1));
     }
 }
@@ -164,7 +347,11 @@ fn a_vip_does_not_end_on_a_node_that_fails_the_checks_however_often_its_successo
 #[test]
 fn a_holder_hands_over_again_if_its_successor_has_died_without_failing_the_checks() {
     let mut world = cluster_with(2, 1, &checked(false));
-    let faults = Faults { as_holder: &[0], has_no_results_of: &[1], ..Faults::default() };
+    let faults = Faults {
+        as_holder: &[0],
+        has_no_results_of: &[1],
+        ..Faults::default()
+    };
     assert_eq!(run(&mut world, faults, 5).0, [0, 1]);
     world.inject(&Fault::PowerOff(1));
     assert_eq!(run(&mut world, faults, 3).0, [0]);
@@ -177,17 +364,39 @@ fn a_fault_that_follows_the_vip_moves_it_only_a_few_times() {
     let mut world = cluster_with(2, 1, &checked(false));
     let moves = (0..10).filter(|_| {
         let holder = run(&mut world, Faults::default(), 1).0;
-        run(&mut world, Faults { as_holder: &holder, ..Faults::default() }, 2).0.len() > 1
+        run(
+            &mut world,
+            Faults {
+                as_holder: &holder,
+                ..Faults::default()
+            },
+            2,
+        )
+        .0
+        .len()
+            > 1
     });
     assert_eq!(moves.count(), 6);
 }
 
 #[test]
 fn a_command_of_notify_has_half_a_minute_to_bring_the_clients_to_a_new_holder() {
-    let common = Common { has_notify: true, ..checked(false) };
-    let mut world = World::new(1, &[101, 100].map(Node::plain), &common, &[0; 2], Trace::silent());
+    let common = Common {
+        has_notify: true,
+        ..checked(false)
+    };
+    let mut world = World::new(
+        1,
+        &[101, 100].map(Node::plain),
+        &common,
+        &[0; 2],
+        Trace::silent(),
+    );
     (0..2).for_each(|machine| world.start(machine));
-    let faults = Faults { as_holder: &[0], ..Faults::default() };
+    let faults = Faults {
+        as_holder: &[0],
+        ..Faults::default()
+    };
     assert_eq!(run(&mut world, faults, 30).0, [0]);
     assert_eq!(run(&mut world, faults, 2).0, [0, 1]);
 }
@@ -197,11 +406,18 @@ fn a_node_that_returns_preempts_unless_a_port_is_closed_on_it_alone() {
     for (closed, expected) in [(&[0][..], &[1][..]), (&[0, 1, 2], &[1, 0])] {
         for seed in 0..10 {
             let mut world = cluster_with(3, seed, &checked(false));
-            let faults = Faults { ports: closed, ..Faults::default() };
+            let faults = Faults {
+                ports: closed,
+                ..Faults::default()
+            };
             world.inject(&Fault::PowerOff(0));
             run(&mut world, faults, 5);
             world.inject(&Fault::Start(0));
-            assert_eq!(run(&mut world, faults, 15).0, expected, "closed on {closed:?}, seed {seed}");
+            assert_eq!(
+                run(&mut world, faults, 15).0,
+                expected,
+                "closed on {closed:?}, seed {seed}"
+            );
         }
     }
 }
@@ -209,22 +425,56 @@ fn a_node_that_returns_preempts_unless_a_port_is_closed_on_it_alone() {
 #[test]
 fn a_holder_hands_over_once_if_the_firewalls_have_always_admitted_only_the_vip() {
     let mut world = cluster_with(2, 1, &checked(false));
-    let faults = Faults { ports: &[0, 1], ..Faults::default() };
+    let faults = Faults {
+        ports: &[0, 1],
+        ..Faults::default()
+    };
     assert_eq!(run(&mut world, faults, 15).0, [0]);
-    assert_eq!(run(&mut world, Faults { as_holder: &[0], ..faults }, 40).0, [0, 1]);
+    assert_eq!(
+        run(
+            &mut world,
+            Faults {
+                as_holder: &[0],
+                ..faults
+            },
+            40
+        )
+        .0,
+        [0, 1]
+    );
 }
 
 #[test]
 fn only_a_client_on_the_same_port_outweighs_a_failed_check() {
     for (port, expected) in [(80, &[0][..]), (81, &[0, 1])] {
         let mut world = cluster_with(2, 1, &checked(false));
-        let faults = PathFaults { as_holder: true, ..PathFaults::default() };
+        let faults = PathFaults {
+            as_holder: true,
+            ..PathFaults::default()
+        };
         world.inject(&Fault::Paths { machine: 0, faults });
         world.run_to(world.now + STEP);
         let service = world.daemon_mut(0).core.services()[0].id();
         let served = [PortId::new(service, (vip_address(0), port).into())].into();
-        world.send_input_now(0, Input::Clients(Clients { served, ..Clients::default() }));
-        assert_eq!(run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 20).0, expected);
+        world.send_input_now(
+            0,
+            Input::Clients(Clients {
+                served,
+                ..Clients::default()
+            }),
+        );
+        assert_eq!(
+            run(
+                &mut world,
+                Faults {
+                    as_holder: &[0],
+                    ..Faults::default()
+                },
+                20
+            )
+            .0,
+            expected
+        );
     }
 }
 
@@ -241,24 +491,61 @@ fn a_vip_leaves_a_node_whose_gateway_is_silent_only_while_another_gateway_answer
         ([Some(true), Some(false), Some(true)], 10, &[2, 0]),
     ] {
         for (machine, answers) in answers.into_iter().enumerate() {
-            world.send_input_now(machine, Input::Gateway { vip: vip_id(0), answers });
+            world.send_input_now(
+                machine,
+                Input::Gateway {
+                    vip: vip_id(0),
+                    answers,
+                },
+            );
         }
-        assert_eq!(run(&mut world, Faults::default(), seconds).0, expected, "{answers:?}");
+        assert_eq!(
+            run(&mut world, Faults::default(), seconds).0,
+            expected,
+            "{answers:?}"
+        );
     }
 }
 
 #[test]
 fn a_closed_port_costs_a_share_only_if_it_is_open_on_another_node() {
-    let mut world = cluster_with(3, 1, &Common { is_all_active: true, ..checked(false) });
-    for (closed, shares) in [(&[][..], 3), (&[0, 1, 2], 3), (&[1, 2], 1), (&[2], 2), (&[], 3)] {
-        run(&mut world, Faults { ports: closed, ..Faults::default() }, 5);
-        assert_eq!(world.daemon_mut(0).core.vips()[0].serving_nodes().len(), shares, "closed on {closed:?}");
+    let mut world = cluster_with(
+        3,
+        1,
+        &Common {
+            is_all_active: true,
+            ..checked(false)
+        },
+    );
+    for (closed, shares) in [
+        (&[][..], 3),
+        (&[0, 1, 2], 3),
+        (&[1, 2], 1),
+        (&[2], 2),
+        (&[], 3),
+    ] {
+        run(
+            &mut world,
+            Faults {
+                ports: closed,
+                ..Faults::default()
+            },
+            5,
+        );
+        assert_eq!(
+            world.daemon_mut(0).core.vips()[0].serving_nodes().len(),
+            shares,
+            "closed on {closed:?}"
+        );
     }
 }
 
 #[test]
 fn backends_that_restart_one_after_the_other_move_no_vip() {
-    let nodes = [101, 100].map(|priority| Node { service: Some(2), ..Node::plain(priority) });
+    let nodes = [101, 100].map(|priority| Node {
+        service: Some(2),
+        ..Node::plain(priority)
+    });
     let common = Common {
         backends: 2,
         check_interval: Some(Duration::from_secs(2)),
@@ -268,10 +555,19 @@ fn backends_that_restart_one_after_the_other_move_no_vip() {
     };
     let mut world = cluster_of(&nodes, 1, &common);
     for backend in [0, 1].repeat(3) {
-        world.inject(&Fault::Backend { backend, works: false });
+        world.inject(&Fault::Backend {
+            backend,
+            works: false,
+        });
         // Only the holder has clients.
-        world.inject(&Fault::ConnectFailed { machine: 0, backend });
+        world.inject(&Fault::ConnectFailed {
+            machine: 0,
+            backend,
+        });
         assert_eq!(run(&mut world, Faults::default(), 1).0, [0]);
-        world.inject(&Fault::Backend { backend, works: true });
+        world.inject(&Fault::Backend {
+            backend,
+            works: true,
+        });
     }
 }

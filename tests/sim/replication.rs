@@ -1,13 +1,17 @@
-//! Services that the kernel forwards: real replicas beside the real cores, with simulated tables of connections.
+//! Services that the kernel forwards: real replicas beside the real cores, with simulated tables of
+//! connections.
 //!
-//! One rule is checked after every step: a node that begins to answer for the VIP has all open connections.
+//! One rule is checked after every step: a node that begins to answer for the VIP has all open
+//! connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use chinthe_core::{Input, Time, Transfers};
-use chinthe_privileged::forwarding::{Connection, Entry, EntryState, KernelChange, Key, Message, Replica};
+use chinthe_privileged::forwarding::{
+    Connection, Entry, EntryState, KernelChange, Key, Message, Replica,
+};
 
 use crate::faults::Fault;
 use crate::machine::{Common, Node, address};
@@ -17,7 +21,8 @@ use crate::world::World;
 /// A message between forwarders takes one step.
 const STEP: Duration = Duration::from_millis(2);
 const FRONTEND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
-/// A younger connection may end with its holder, because its copy is sent after 30 ms and can be lost several times.
+/// A younger connection may end with its holder, because its copy is sent after 30 ms and can be
+/// lost several times.
 const YOUNG: Duration = Duration::from_millis(110);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -47,11 +52,17 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes of which the first one has the highest priority, and holds the VIP with so many connections.
+    /// Nodes of which the first one has the highest priority, and holds the VIP with so many
+    /// connections.
     fn start(nodes: usize, seed: u64, connections: usize) -> Self {
         println!("{nodes} nodes, seed {seed}");
-        let common = Common { fenced: true, ..Common::plain(Duration::from_millis(100)) };
-        let all: Vec<Node> = (0..nodes).map(|index| Node::plain(110 - index as u8)).collect();
+        let common = Common {
+            fenced: true,
+            ..Common::plain(Duration::from_millis(100))
+        };
+        let all: Vec<Node> = (0..nodes)
+            .map(|index| Node::plain(110 - index as u8))
+            .collect();
         let mut cluster = Self {
             world: World::new(seed, &all, &common, &vec![0; nodes], Trace::silent()),
             epoch: Instant::now(),
@@ -103,15 +114,21 @@ impl Cluster {
     }
 
     fn disconnect(&mut self) {
-        let (connection, _) = self.open.swap_remove(self.world.random.below(self.open.len()));
+        let (connection, _) = self
+            .open
+            .swap_remove(self.world.random.below(self.open.len()));
         self.kernels[self.holder.0].remove(&connection.key());
         self.report(connection, EntryState::Ended);
     }
 
     fn report(&mut self, connection: Connection, state: EntryState) {
         let now = self.epoch + self.world.now.since(Time::ZERO);
-        let forwarder = self.forwarders[self.holder.0].as_mut().expect("the holder runs");
-        forwarder.replica.handle_entry(&Entry { connection, state }, now);
+        let forwarder = self.forwarders[self.holder.0]
+            .as_mut()
+            .expect("the holder runs");
+        forwarder
+            .replica
+            .handle_entry(&Entry { connection, state }, now);
     }
 
     fn step(&mut self) {
@@ -121,13 +138,22 @@ impl Cluster {
         }
         self.world.run_to(self.world.now + STEP);
         let machines = &self.world.machines;
-        let Some(holder) = machines.iter().position(|m| m.answers(0) && m.daemon_runs()) else { return };
+        let Some(holder) = machines
+            .iter()
+            .position(|m| m.answers(0) && m.daemon_runs())
+        else {
+            return;
+        };
         let (before, worked_at) = std::mem::replace(&mut self.holder, (holder, self.world.now));
         if holder != before {
             self.open.retain(|(connection, began)| {
                 let continues = self.kernels[holder].get(&connection.key()) == Some(connection);
                 let age = worked_at.since(*began);
-                assert!(continues || age < YOUNG, "n{} lacks a connection of {age:?}", holder + 1);
+                assert!(
+                    continues || age < YOUNG,
+                    "n{} lacks a connection of {age:?}",
+                    holder + 1
+                );
                 continues
             });
         }
@@ -140,21 +166,36 @@ impl Cluster {
         if !machine.powered {
             kernel.clear();
         }
-        let Some(daemon) = machine.daemon.as_ref().filter(|_| machine.daemon_runs()) else { return };
+        let Some(daemon) = machine.daemon.as_ref().filter(|_| machine.daemon_runs()) else {
+            return;
+        };
         let incarnation = daemon.incarnation;
         self.forwarders[node].take_if(|forwarder| forwarder.incarnation != incarnation);
-        let Forwarder { replica, reported, .. } = self.forwarders[node].get_or_insert_with(|| {
+        let Forwarder {
+            replica, reported, ..
+        } = self.forwarders[node].get_or_insert_with(|| {
             let mut replica = Replica::default();
             replica.set_frontends([FRONTEND].into());
-            let left =
-                kernel.values().map(|connection| Entry { connection: *connection, state: EntryState::Open });
+            let left = kernel.values().map(|connection| Entry {
+                connection: *connection,
+                state: EntryState::Open,
+            });
             replica.handle_dump(&left.collect::<Vec<_>>(), now);
-            Forwarder { incarnation, replica, reported: None }
+            Forwarder {
+                incarnation,
+                replica,
+                reported: None,
+            }
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);
-        replica
-            .set_held(&BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| FRONTEND.ip())), now);
-        for (from, _, message) in arrived.iter().filter(|(_, to, _)| *to == node && machine.is_connected()) {
+        replica.set_held(
+            &BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| FRONTEND.ip())),
+            now,
+        );
+        for (from, _, message) in arrived
+            .iter()
+            .filter(|(_, to, _)| *to == node && machine.is_connected())
+        {
             replica.handle_message(address(*from), message.clone(), now);
         }
         for change in replica.take_kernel_changes(usize::MAX) {
@@ -165,7 +206,9 @@ impl Cluster {
             };
         }
         for (to, message) in replica.due_messages(now) {
-            let to = (0..self.world.machines.len()).find(|other| address(*other) == to).expect("a node");
+            let to = (0..self.world.machines.len())
+                .find(|other| address(*other) == to)
+                .expect("a node");
             if machine.is_connected() && !self.world.random.per_mille(self.loss) {
                 self.messages.push((node, to, message));
             }
@@ -173,7 +216,8 @@ impl Cluster {
         let transfers = Some(replica.bulk_syncs(now));
         if *reported != transfers {
             reported.clone_from(&transfers);
-            self.world.send_input(node, incarnation, Input::Transfers(transfers));
+            self.world
+                .send_input(node, incarnation, Input::Transfers(transfers));
         }
     }
 
@@ -181,16 +225,27 @@ impl Cluster {
     fn assert_equal_kernels(&mut self) {
         (0..1000).for_each(|_| self.step());
         let expected = &self.kernels[self.holder.0];
-        assert!(self.open.iter().all(|(connection, _)| expected.contains_key(&connection.key())));
+        assert!(
+            self.open
+                .iter()
+                .all(|(connection, _)| expected.contains_key(&connection.key()))
+        );
         for (node, machine) in self.world.machines.iter().enumerate() {
             let works = machine.daemon_runs() && machine.is_connected();
-            assert!(!works || self.kernels[node] == *expected, "n{} has other connections", node + 1);
+            assert!(
+                !works || self.kernels[node] == *expected,
+                "n{} has other connections",
+                node + 1
+            );
         }
         assert_eq!(self.world.invariants.violations, []);
     }
 
     fn is_ready(&self, node: usize) -> bool {
-        self.world.machines[node].daemon.as_ref().is_some_and(|daemon| daemon.core.is_ready())
+        self.world.machines[node]
+            .daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.core.is_ready())
     }
 }
 
@@ -211,9 +266,32 @@ fn a_holder_that_returns_gets_the_vip_only_with_the_connections_that_it_has_miss
     let faults = [
         (Fault::PowerOff(0), Fault::Start(0)),
         (Fault::Terminate(0), Fault::Start(0)),
-        (Fault::Kill { machine: 0, daemon: true, guard: true }, Fault::Start(0)),
-        (Fault::Link { machine: 0, up: false }, Fault::Link { machine: 0, up: true }),
-        (Fault::Stop { machine: 0, daemon: true, guard: true }, Fault::Continue(0)),
+        (
+            Fault::Kill {
+                machine: 0,
+                daemon: true,
+                guard: true,
+            },
+            Fault::Start(0),
+        ),
+        (
+            Fault::Link {
+                machine: 0,
+                up: false,
+            },
+            Fault::Link {
+                machine: 0,
+                up: true,
+            },
+        ),
+        (
+            Fault::Stop {
+                machine: 0,
+                daemon: true,
+                guard: true,
+            },
+            Fault::Continue(0),
+        ),
     ];
     for seed in 0..10 {
         let mut cluster = Cluster::start(2 + seed as usize % 2, seed, 500);
@@ -236,7 +314,10 @@ fn a_starting_node_is_not_ready_before_a_slow_transfer_is_complete() {
         assert!(cluster.world.now < began + 120 * SECOND);
         cluster.step();
     }
-    assert!(cluster.world.now > began + 6 * SECOND, "the transfer is slower than every time limit");
+    assert!(
+        cluster.world.now > began + 6 * SECOND,
+        "the transfer is slower than every time limit"
+    );
     assert_eq!(cluster.kernels[1].len(), 20_000);
 }
 

@@ -1,4 +1,5 @@
-//! The ring of the nodes that have connections: where the guards would pass a packet, at every moment of a change.
+//! The ring of the nodes that have connections: where the guards would pass a packet, at every
+//! moment of a change.
 
 use std::time::Duration;
 
@@ -25,13 +26,20 @@ pub(crate) enum Fate {
 pub(crate) fn accepts(world: &World, index: usize, vip: usize) -> bool {
     let machine = &world.machines[index];
     machine.is_connected()
-        && [Entry::Address, Entry::LoopbackAddress].iter().any(|entry| machine.kernel.has(vip, *entry))
+        && [Entry::Address, Entry::LoopbackAddress]
+            .iter()
+            .any(|entry| machine.kernel.has(vip, *entry))
 }
 
 /// Follows a packet that arrives at the node `first`, for a connection that `owner` has.
 pub(crate) fn follow(world: &World, vip: usize, first: usize, owner: usize) -> Fate {
-    let ring =
-        |index: usize| world.machines[index].guard.as_ref().map(|guard| guard.ring(vip)).unwrap_or_default();
+    let ring = |index: usize| {
+        world.machines[index]
+            .guard
+            .as_ref()
+            .map(|guard| guard.ring(vip))
+            .unwrap_or_default()
+    };
     let mut at = first;
     for _ in 0..ring(first).steps {
         if at == owner {
@@ -49,7 +57,8 @@ pub(crate) fn follow(world: &World, vip: usize, first: usize, owner: usize) -> F
     }
 }
 
-/// Lets time pass. No packet for one of the `owners` may cause a reset. Returns for how long some were dropped.
+/// Lets time pass. No packet for one of the `owners` may cause a reset. Returns for how long some
+/// were dropped.
 fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
     let (end, step, mut dropped) = (world.now + time, Duration::from_millis(1), Duration::ZERO);
     let mut last_holder = None;
@@ -58,29 +67,49 @@ fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
         // Packets arrive at the holder, and at the nodes to which it spreads them.
         let holder = (0..world.machines.len()).find(|index| world.machines[*index].answers(0));
         let serving = holder.and_then(|holder| world.machines[holder].daemon.as_ref());
-        let serving =
-            serving.iter().flat_map(|daemon| daemon.core.vips()[0].serving_nodes()).map(|id| id.0 as usize);
+        let serving = serving
+            .iter()
+            .flat_map(|daemon| daemon.core.vips()[0].serving_nodes())
+            .map(|id| id.0 as usize);
         // Until the next holder has announced itself, they arrive at the last one.
         last_holder = holder.or(last_holder);
-        let firsts = serving.chain(last_holder).filter(|first| accepts(world, *first, 0));
+        let firsts = serving
+            .chain(last_holder)
+            .filter(|first| accepts(world, *first, 0));
         let fates: Vec<_> = firsts
             .flat_map(|first| owners.iter().map(move |owner| (first, *owner)))
             .map(|(first, owner)| (follow(world, 0, first, owner), first, owner))
             .collect();
-        assert!(fates.iter().all(|(fate, ..)| *fate != Fate::Reset), "at {:?}: {fates:?}", world.now);
+        assert!(
+            fates.iter().all(|(fate, ..)| *fate != Fate::Reset),
+            "at {:?}: {fates:?}",
+            world.now
+        );
         dropped += step * u32::from(fates.iter().any(|(fate, ..)| *fate == Fate::Dropped));
     }
     dropped
 }
 
 fn set_state(world: &mut World, node: usize, state: AdminState, number: u64) {
-    let stamp = Stamp { milliseconds: number, writer: member(0) };
-    let entry =
-        Override { value: OverrideValue::State(state), stamp, expires_at: None, expires_unix_ms: None };
+    let stamp = Stamp {
+        milliseconds: number,
+        writer: member(0),
+    };
+    let entry = Override {
+        value: OverrideValue::State(state),
+        stamp,
+        expires_at: None,
+        expires_unix_ms: None,
+    };
     for index in 0..world.machines.len() {
         world.send_input_now(
             index,
-            Input::Override { target: OverrideTarget::Node { node: node_name(node) }, entry },
+            Input::Override {
+                target: OverrideTarget::Node {
+                    node: node_name(node),
+                },
+                entry,
+            },
         );
     }
 }
@@ -93,18 +122,36 @@ fn serving(world: &mut World, index: usize) -> usize {
 fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
     for (nodes, majority) in [(3, false), (5, true), (16, false)] {
         let (drain_time, gossip) = (SECOND * 60, Some(SECOND / 5));
-        let common = Common { is_all_active: true, drain_time, gossip, ..Common::defaults(majority) };
+        let common = Common {
+            is_all_active: true,
+            drain_time,
+            gossip,
+            ..Common::defaults(majority)
+        };
         let mut world = cluster_with(nodes, 1, &common);
         let all = (0..nodes).collect::<Vec<_>>();
-        assert_eq!((serving(&mut world, 0), watch(&mut world, &all, SECOND)), (nodes, Duration::ZERO));
+        assert_eq!(
+            (serving(&mut world, 0), watch(&mut world, &all, SECOND)),
+            (nodes, Duration::ZERO)
+        );
 
         set_state(&mut world, 0, AdminState::Drain, 1);
-        assert_eq!((watch(&mut world, &all, SECOND), serving(&mut world, 1)), (Duration::ZERO, nodes - 1));
+        assert_eq!(
+            (watch(&mut world, &all, SECOND), serving(&mut world, 1)),
+            (Duration::ZERO, nodes - 1)
+        );
         set_state(&mut world, 0, AdminState::Ready, 2);
-        assert_eq!((watch(&mut world, &all, SECOND), serving(&mut world, 1)), (Duration::ZERO, nodes));
+        assert_eq!(
+            (watch(&mut world, &all, SECOND), serving(&mut world, 1)),
+            (Duration::ZERO, nodes)
+        );
 
         // A late daemon loses its share, but its connections continue when it returns.
-        world.inject(&Fault::Stop { machine: 1, daemon: true, guard: false });
+        world.inject(&Fault::Stop {
+            machine: 1,
+            daemon: true,
+            guard: false,
+        });
         watch(&mut world, &all, SECOND * 3 / 2);
         assert_eq!(serving(&mut world, 0), nodes - 1);
         world.inject(&Fault::Continue(1));
@@ -114,7 +161,11 @@ fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
         let (last, living) = (nodes - 1, &all[..nodes - 1]);
         world.inject(&Fault::PowerOff(last));
         assert!(watch(&mut world, living, SECOND * 5) <= Duration::from_millis(320));
-        assert_eq!(follow(&world, 0, 0, last), Fate::Reset, "its clients learn that it is dead");
+        assert_eq!(
+            follow(&world, 0, 0, last),
+            Fate::Reset,
+            "its clients learn that it is dead"
+        );
         world.inject(&Fault::Start(last));
         assert!(watch(&mut world, living, SECOND * 5) <= Duration::from_millis(5));
         assert_eq!(serving(&mut world, 0), nodes);
@@ -125,13 +176,23 @@ fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
 
 #[test]
 fn the_connections_of_seven_old_holders_continue() {
-    let mut world = cluster_with(8, 1, &Common { drain_time: SECOND * 60, ..Common::defaults(false) });
+    let mut world = cluster_with(
+        8,
+        1,
+        &Common {
+            drain_time: SECOND * 60,
+            ..Common::defaults(false)
+        },
+    );
     for holder in 0..7 {
         set_state(&mut world, holder, AdminState::Drain, 1);
         watch(&mut world, &(0..=holder).collect::<Vec<_>>(), SECOND);
     }
     assert_eq!(converged(&world), Ok(vec![Some(7)]));
-    assert_eq!(watch(&mut world, &(0..8).collect::<Vec<_>>(), SECOND), Duration::ZERO);
+    assert_eq!(
+        watch(&mut world, &(0..8).collect::<Vec<_>>(), SECOND),
+        Duration::ZERO
+    );
 
     // Old holders get the VIP back, and their kernels are slow.
     for holder in (0..7).rev() {

@@ -1,4 +1,5 @@
-//! One run: draws a cluster and its faults from a seed, injects the faults, heals them, and checks the result.
+//! One run: draws a cluster and its faults from a seed, injects the faults, heals them, and checks
+//! the result.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -71,16 +72,23 @@ impl Scenario {
         let (mut common, nodes) = draw_cluster(random);
         common.majority = random.below(3) == 0;
         common.fenced = random.below(4) > 0;
-        common.probe_method = if random.below(8) == 0 { ProbeMethod::Timeout } else { ProbeMethod::Arp };
-        common.hang_timeout = Duration::from_millis(random.pick(&[100, 250, 250, 1000, 2000, 2000]));
+        common.probe_method = if random.below(8) == 0 {
+            ProbeMethod::Timeout
+        } else {
+            ProbeMethod::Arp
+        };
+        common.hang_timeout =
+            Duration::from_millis(random.pick(&[100, 250, 250, 1000, 2000, 2000]));
         common.drain_time = Duration::from_secs(random.pick(&[0, 1, 3]));
         common.crowd = random.pick(&[1, 2, 4, usize::MAX]);
         common.one_seed = random.below(3) == 0;
         common.watches_neighbours = random.below(3) == 0;
-        common.path_checks = random.pick(&[None, None, Some(Listens::Everywhere), Some(Listens::OnVips)]);
+        common.path_checks =
+            random.pick(&[None, None, Some(Listens::Everywhere), Some(Listens::OnVips)]);
         draw_gossip_features(random, nodes.len(), &mut common);
         if vips == Vips::Group {
-            (common.grouped, common.vips, common.placement) = (true, common.vips.max(2), Placement::Address);
+            (common.grouped, common.vips, common.placement) =
+                (true, common.vips.max(2), Placement::Address);
         }
         common.is_all_active = vips == Vips::AllActive;
 
@@ -88,7 +96,10 @@ impl Scenario {
         faults.add_reloads(random, &nodes);
         faults.add_upgrades(random, nodes.len());
         let difference = random.pick(&[Duration::ZERO, CLOCK_DIFFERENCE / 10, CLOCK_DIFFERENCE]);
-        let wall_clocks_ahead = nodes.iter().map(|_| random.up_to(difference).as_millis() as i64).collect();
+        let wall_clocks_ahead = nodes
+            .iter()
+            .map(|_| random.up_to(difference).as_millis() as i64)
+            .collect();
         if common.gossip.is_some() {
             faults.add_gossip_faults(random, &nodes, &common);
         }
@@ -99,13 +110,20 @@ impl Scenario {
             faults.add_path_faults(random, nodes.len());
         }
         if random.coin() {
-            common.addresses = random.pick(&[1, 1, 1, chinthe_config::MAX_VIP_ADDRESSES / common.vips]);
+            common.addresses =
+                random.pick(&[1, 1, 1, chinthe_config::MAX_VIP_ADDRESSES / common.vips]);
             faults.add_guard_faults(random, &nodes);
         }
         if random.coin() {
             faults.add_overload(random, nodes.len());
         }
-        Self { seed, common, nodes, faults, wall_clocks_ahead }
+        Self {
+            seed,
+            common,
+            nodes,
+            faults,
+            wall_clocks_ahead,
+        }
     }
 
     /// The additional time that an election can take because of this cluster's settings.
@@ -140,7 +158,13 @@ impl Scenario {
 
     /// A description of the run for a failure.
     fn describe(&self, failure: &str) -> String {
-        let Self { seed, common, nodes, faults, .. } = self;
+        let Self {
+            seed,
+            common,
+            nodes,
+            faults,
+            ..
+        } = self;
         let mut text = format!(
             "{failure}\n  {} nodes, {common:?}\n  {:?}, wake-ups late by {:?}",
             nodes.len(),
@@ -150,8 +174,15 @@ impl Scenario {
         for (at, fault) in &faults.events {
             let _ = write!(text, "\n  {at:?} {fault:?}");
         }
-        let _ = write!(text, "\n  healed at {:?}, stay off: {:?}", faults.heal_at, faults.stay_off);
-        let _ = write!(text, "\n  replay: SIM_SEED={seed:#x} cargo test --test sim replay -- --nocapture");
+        let _ = write!(
+            text,
+            "\n  healed at {:?}, stay off: {:?}",
+            faults.heal_at, faults.stay_off
+        );
+        let _ = write!(
+            text,
+            "\n  replay: SIM_SEED={seed:#x} cargo test --test sim replay -- --nocapture"
+        );
         text
     }
 }
@@ -160,7 +191,12 @@ impl Scenario {
 pub(crate) fn run(seed: u64, vips: Vips, trace: Trace) -> Outcome {
     let mut random = Random::new(seed);
     let scenario = Scenario::draw(seed, vips, &mut random);
-    let Scenario { common, nodes, faults, .. } = &scenario;
+    let Scenario {
+        common,
+        nodes,
+        faults,
+        ..
+    } = &scenario;
     let mut world = World::new(random.next(), nodes, common, &faults.clock_rates, trace);
     for (machine, ahead) in world.machines.iter_mut().zip(&scenario.wall_clocks_ahead) {
         machine.wall_clock_ahead = *ahead;
@@ -168,13 +204,20 @@ pub(crate) fn run(seed: u64, vips: Vips, trace: Trace) -> Outcome {
     world.attacker.begin();
     // A spread VIP may move up to a second later than it could.
     world.checks_skipped_vips = seed.is_multiple_of(10) && common.placement != Placement::Spread;
-    let text = || format!("-- {common:?} {nodes:?} {:?} {:?}", faults.network, faults.wake_up_delay);
+    let text = || {
+        format!(
+            "-- {common:?} {nodes:?} {:?} {:?}",
+            faults.network, faults.wake_up_delay
+        )
+    };
     world.trace.note(world.now, text);
 
-    let failure = run_scenario(&scenario, &mut random, &mut world).err().or_else(|| {
-        let (at, violation) = world.invariants.violations.first()?;
-        Some(format!("at {at:?}: {violation}"))
-    });
+    let failure = run_scenario(&scenario, &mut random, &mut world)
+        .err()
+        .or_else(|| {
+            let (at, violation) = world.invariants.violations.first()?;
+            Some(format!("at {at:?}: {violation}"))
+        });
     Outcome {
         nodes: nodes.len(),
         hash: world.trace.hash(),
@@ -185,10 +228,17 @@ pub(crate) fn run(seed: u64, vips: Vips, trace: Trace) -> Outcome {
 }
 
 fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> Result<(), String> {
-    let Scenario { seed, common, nodes, faults, .. } = scenario;
+    let Scenario {
+        seed,
+        common,
+        nodes,
+        faults,
+        ..
+    } = scenario;
     let start = world.now;
-    let mut starts: Vec<(Duration, usize)> =
-        (0..nodes.len()).map(|index| (random.up_to(Duration::from_millis(600)), index)).collect();
+    let mut starts: Vec<(Duration, usize)> = (0..nodes.len())
+        .map(|index| (random.up_to(Duration::from_millis(600)), index))
+        .collect();
     starts.sort_unstable();
     for (at, index) in starts {
         world.run_to(start + at);
@@ -197,7 +247,8 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
     world.run_to(start + WARM_UP + common.interval * 6);
     scenario.wait_for_election(world);
     if converged(world).is_err() {
-        // The first holder waits for `hang_timeout` after the last start, and the warm-up includes only a second of that.
+        // The first holder waits for `hang_timeout` after the last start, and the warm-up includes
+        // only a second of that.
         world.run_to(world.now + common.hang_timeout.saturating_sub(Duration::from_secs(1)));
     }
     let begin = world.now;
@@ -212,11 +263,20 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
     world.run_to(begin + faults.heal_at);
     world.heal(&faults.stay_off);
     if faults.stay_off.iter().filter(|off| !**off).count() == 1 {
-        // A single node that reaches no backend can't know whether it is isolated, so both results would be right.
+        // A single node that reaches no backend can't know whether it is isolated, so both results
+        // would be right.
         world.backends.fill(true);
-        world.machines.iter_mut().for_each(|machine| machine.reaches.fill(true));
+        world
+            .machines
+            .iter_mut()
+            .for_each(|machine| machine.reaches.fill(true));
         // Nor can one that reaches no other machine.
-        (0..nodes.len()).for_each(|machine| world.inject(&Fault::Neighbours { machine, reached: true }));
+        (0..nodes.len()).for_each(|machine| {
+            world.inject(&Fault::Neighbours {
+                machine,
+                reached: true,
+            })
+        });
     }
 
     let holders = wait_for_convergence(scenario, world)?;
@@ -227,17 +287,26 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
         // A VIP will still move, but only after minutes.
         return Ok(());
     }
-    let quiet_time = if seed.is_multiple_of(16) { QUIET_TIME } else { SHORT_QUIET_TIME };
+    let quiet_time = if seed.is_multiple_of(16) {
+        QUIET_TIME
+    } else {
+        SHORT_QUIET_TIME
+    };
     world.run_to(settled_at + quiet_time.max(CLIENT_TIME));
     let transitions = world.invariants.transitions_since(settled_at);
     if transitions > 0 {
-        return Err(format!("{transitions} transitions after the cluster had converged"));
+        return Err(format!(
+            "{transitions} transitions after the cluster had converged"
+        ));
     }
     converged(world).map(|_holders| ())
 }
 
 /// Waits for as long as the cluster may need after the healing. Returns the holder of each VIP.
-fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Option<usize>>, String> {
+fn wait_for_convergence(
+    scenario: &Scenario,
+    world: &mut World,
+) -> Result<Vec<Option<usize>>, String> {
     let Scenario { common, faults, .. } = scenario;
     let checks = common.check_interval.unwrap_or_default() * (common.rise.max(common.fall) + 1);
     let limit = world.timing.longest_lease() + SETTLE_TIME + common.interval * 10 + checks;
@@ -250,7 +319,12 @@ fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Op
     }
     world.run_to(world.now + limit);
     scenario.wait_for_election(world);
-    if world.machines.iter().any(|machine| machine.reaches.contains(&false)) && converged(world).is_err() {
+    if world
+        .machines
+        .iter()
+        .any(|machine| machine.reaches.contains(&false))
+        && converged(world).is_err()
+    {
         world.run_to(world.now + RETURN_TIME);
     }
     // A stalled node notices the last removal only after the healing.
@@ -264,8 +338,8 @@ fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Op
     converged(world).map_err(|error| format!("after the healing: {error}"))
 }
 
-/// Every client sends to the holder, unless it has missed all of the holder's announcements. Then its entry only changes
-/// when it expires, which is after the end of the run.
+/// Every client sends to the holder, unless it has missed all of the holder's announcements. Then
+/// its entry only changes when it expires, which is after the end of the run.
 fn check_clients(world: &World, holders: &[Option<usize>]) -> Result<(), String> {
     for (vip, holder) in holders.iter().enumerate() {
         let Some(holder) = *holder else { continue };
@@ -274,7 +348,11 @@ fn check_clients(world: &World, holders: &[Option<usize>]) -> Result<(), String>
             if let Some(known) = entry.holder().filter(|known| *known != holder)
                 && entry.has_announcement_of(holder)
             {
-                return Err(format!("client {client} sends to n{}, not to n{}", known + 1, holder + 1));
+                return Err(format!(
+                    "client {client} sends to n{}, not to n{}",
+                    known + 1,
+                    holder + 1
+                ));
             }
         }
     }
@@ -323,7 +401,9 @@ fn draw_cluster(random: &mut Random) -> (Common, Vec<Node>) {
     };
     let (has_equals, all_preempt) = (random.below(3) == 0, random.below(4) > 0);
     let has_address_owner = random.below(8) == 0;
-    let service = random.pick(&[None, Some(0), Some(-30), Some(20)]).filter(|_| common.backends > 0);
+    let service = random
+        .pick(&[None, Some(0), Some(-30), Some(20)])
+        .filter(|_| common.backends > 0);
     let check = random.pick(&[None, Some(0), Some(-15), Some(7)]);
     let nodes = (0..size).map(|index| Node {
         base_priority: match index {
@@ -351,10 +431,20 @@ impl World {
 /// Whether a VIP moves within 10 s because of packet loss alone, per mille.
 pub(crate) fn moves_by_loss(seed: u64, loss: u32) -> bool {
     let mut random = Random::new(seed ^ 0x1055);
-    let common =
-        Common { check_interval: Some(Duration::from_secs(1)), ..Common::plain(Duration::from_millis(100)) };
-    let nodes: Vec<Node> = (0..random.pick(&[2, 3])).map(|index| Node::plain(100 + index)).collect();
-    let mut world = World::new(random.next(), &nodes, &common, &vec![0; nodes.len()], Trace::silent());
+    let common = Common {
+        check_interval: Some(Duration::from_secs(1)),
+        ..Common::plain(Duration::from_millis(100))
+    };
+    let nodes: Vec<Node> = (0..random.pick(&[2, 3]))
+        .map(|index| Node::plain(100 + index))
+        .collect();
+    let mut world = World::new(
+        random.next(),
+        &nodes,
+        &common,
+        &vec![0; nodes.len()],
+        Trace::silent(),
+    );
     (0..nodes.len()).for_each(|index| world.start(index));
     world.run_to(world.now + WARM_UP);
     world.network.quality.loss = loss;

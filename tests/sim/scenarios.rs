@@ -16,16 +16,24 @@ use crate::world::{CLIENTS, World};
 #[test]
 fn each_scenario_runs_as_its_script_says() {
     let wanted = std::env::var("SIM_SCENARIO").ok();
-    let entries =
-        std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")).expect("a directory");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    let entries = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios"))
+        .expect("a directory");
+    let mut paths: Vec<_> = entries
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "txt"));
     paths.retain(|path| {
-        wanted.as_ref().is_none_or(|name| path.file_stem().is_some_and(|stem| stem == &**name))
+        wanted
+            .as_ref()
+            .is_none_or(|name| path.file_stem().is_some_and(|stem| stem == &**name))
     });
     assert!(!paths.is_empty());
     let failures = paths.iter().filter_map(|path| {
-        let error = play(&std::fs::read_to_string(path).expect("a script"), wanted.is_some()).err()?;
+        let error = play(
+            &std::fs::read_to_string(path).expect("a script"),
+            wanted.is_some(),
+        )
+        .err()?;
         Some(format!("{}: {error}", path.file_name()?.display()))
     });
     let failures: Vec<String> = failures.collect();
@@ -33,7 +41,9 @@ fn each_scenario_runs_as_its_script_says() {
 }
 
 fn play(script: &str, is_traced: bool) -> Result<(), String> {
-    let mut lines = (1..).zip(script.lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let mut lines = (1..)
+        .zip(script.lines())
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let (_, first) = lines.next().ok_or("the script is empty")?;
     let mut world = cluster(&first.split(' ').collect::<Vec<_>>())?;
     world.traps.steps = Some(Vec::new());
@@ -46,21 +56,36 @@ fn play(script: &str, is_traced: bool) -> Result<(), String> {
         expects_conflict |= matches!(*words, ["expect", "holders", ..]);
         command(&mut world, &words).map_err(|error| format!("line {number}: {error}"))
     });
-    world.trace.lines().iter().for_each(|line| println!("{line}"));
+    world
+        .trace
+        .lines()
+        .iter()
+        .for_each(|line| println!("{line}"));
     result?;
     let mut triggers = world.traps.set.iter().map(|(trigger, _)| trigger);
     if let Some(trigger) = triggers.find(|trigger| !matches!(trigger, Trigger::Every(..))) {
         return Err(format!("{trigger:?} has not happened"));
     }
     if !expects_conflict && !world.invariants.longest_double.is_zero() {
-        return Err(format!("two nodes have answered for {:?}", world.invariants.longest_double));
+        return Err(format!(
+            "two nodes have answered for {:?}",
+            world.invariants.longest_double
+        ));
     }
-    world.invariants.violations.first().map_or(Ok(()), |(at, text)| Err(format!("at {at:?}: {text}")))
+    world
+        .invariants
+        .violations
+        .first()
+        .map_or(Ok(()), |(at, text)| Err(format!("at {at:?}: {text}")))
 }
 
 fn cluster(words: &[&str]) -> Result<World, String> {
-    let ["cluster", count, options @ ..] = words else { return Err("the first command is `cluster`".into()) };
-    let count: u8 = count.parse().map_err(|_| format!("`{count}` is no number"))?;
+    let ["cluster", count, options @ ..] = words else {
+        return Err("the first command is `cluster`".into());
+    };
+    let count: u8 = count
+        .parse()
+        .map_err(|_| format!("`{count}` is no number"))?;
     let mut common = Common {
         drain_time: Duration::from_secs(60),
         gossip: Some(Duration::from_millis(50)),
@@ -84,20 +109,37 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["run", time] => world.run_to(world.now + duration(time)?),
         ["expect", ref rest @ ..] => expect(world, rest)?,
         ["before", name, place, what, ref effect @ ..] => {
-            let place = if place == "guard" { Place::Guard } else { Place::Daemon };
+            let place = if place == "guard" {
+                Place::Guard
+            } else {
+                Place::Daemon
+            };
             let trigger = Trigger::Next(node(name)?, place, what.trim_end_matches(':').into());
             world.traps.set.push((trigger, parse_effect(effect)?));
         }
         ["lose", amount, what, "from", from, "to", to] => {
-            let trigger = if amount == "every" { Trigger::Every } else { Trigger::Next };
-            world.traps.set.push((trigger(node(from)?, Place::Packet(node(to)?), what.into()), Effect::Lose));
+            let trigger = if amount == "every" {
+                Trigger::Every
+            } else {
+                Trigger::Next
+            };
+            world.traps.set.push((
+                trigger(node(from)?, Place::Packet(node(to)?), what.into()),
+                Effect::Lose,
+            ));
         }
         ["delay", what, "from", from, "to", to, "by", time] => {
             let trigger = Trigger::Next(node(from)?, Place::Packet(node(to)?), what.into());
-            world.traps.set.push((trigger, Effect::Delay(duration(time)?)));
+            world
+                .traps
+                .set
+                .push((trigger, Effect::Delay(duration(time)?)));
         }
         ["heal"] => {
-            world.traps.set.retain(|(trigger, _)| !matches!(trigger, Trigger::Every(..)));
+            world
+                .traps
+                .set
+                .retain(|(trigger, _)| !matches!(trigger, Trigger::Every(..)));
             world.network.heal(world.now);
         }
         _ => {
@@ -109,31 +151,60 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
 }
 
 fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
-    let command =
-        |target, value| Fault::Command(OperatorCommand { machine: 0, target, value, lasting: None });
+    let command = |target, value| {
+        Fault::Command(OperatorCommand {
+            machine: 0,
+            target,
+            value,
+            lasting: None,
+        })
+    };
     Ok(match *words {
         ["start", name] => Fault::Start(node(name)?),
         ["stop", name] => Fault::Terminate(node(name)?),
         ["power-off", name] => Fault::PowerOff(node(name)?),
-        ["crash", name] => Fault::Kill { machine: node(name)?, daemon: true, guard: false },
-        ["pause", name] => Fault::Stop { machine: node(name)?, daemon: true, guard: false },
-        ["freeze", name] => Fault::Stop { machine: node(name)?, daemon: true, guard: true },
+        ["crash", name] => Fault::Kill {
+            machine: node(name)?,
+            daemon: true,
+            guard: false,
+        },
+        ["pause", name] => Fault::Stop {
+            machine: node(name)?,
+            daemon: true,
+            guard: false,
+        },
+        ["freeze", name] => Fault::Stop {
+            machine: node(name)?,
+            daemon: true,
+            guard: true,
+        },
         ["continue", name] => Fault::Continue(node(name)?),
-        [verb @ ("unplug" | "plug"), name] => Fault::Link { machine: node(name)?, up: verb == "plug" },
+        [verb @ ("unplug" | "plug"), name] => Fault::Link {
+            machine: node(name)?,
+            up: verb == "plug",
+        },
         ["upgrade", name] => Fault::Upgrade(node(name)?),
         ["drain", name] => command(
-            OverrideTarget::Node { node: node_name(node(name)?) },
+            OverrideTarget::Node {
+                node: node_name(node(name)?),
+            },
             OverrideValue::State(AdminState::Drain),
         ),
         ["move", name] => command(
             OverrideTarget::Vip { vip: vip_name(0) },
             OverrideValue::Holder(Some(member(node(name)?))),
         ),
-        ["cut", from, "to", to] => Fault::Cut { from: node(from)?, to: node(to)?, cut: true },
+        ["cut", from, "to", to] => Fault::Cut {
+            from: node(from)?,
+            to: node(to)?,
+            cut: true,
+        },
         ["isolate", name] => {
             let isolated = node(name)?;
             Fault::Partition(
-                (0..world.machines.len() + CLIENTS).map(|station| u8::from(station == isolated)).collect(),
+                (0..world.machines.len() + CLIENTS)
+                    .map(|station| u8::from(station == isolated))
+                    .collect(),
             )
         }
         _ => return Err(format!("unknown command {words:?}")),
@@ -151,23 +222,39 @@ fn parse_effect(words: &[&str]) -> Result<Effect, String> {
 }
 
 fn expect(world: &World, words: &[&str]) -> Result<(), String> {
-    let holders: Vec<usize> =
-        (0..world.machines.len()).filter(|index| world.machines[*index].answers(0)).collect();
+    let holders: Vec<usize> = (0..world.machines.len())
+        .filter(|index| world.machines[*index].answers(0))
+        .collect();
     let term = || {
-        world.machines.iter().filter_map(|machine| Some(machine.daemon.as_ref()?.core.vips()[0].term())).max()
+        world
+            .machines
+            .iter()
+            .filter_map(|machine| Some(machine.daemon.as_ref()?.core.vips()[0].term()))
+            .max()
     };
     let is_true = match *words {
         ["no", "holder"] => holders.is_empty(),
         ["holder" | "holders", ref names @ ..] => {
-            holders == names.iter().map(|name| node(name)).collect::<Result<Vec<_>, _>>()?
+            holders
+                == names
+                    .iter()
+                    .map(|name| node(name))
+                    .collect::<Result<Vec<_>, _>>()?
         }
         ["connections", "on", name] => {
             let owner = node(name)?;
-            holders.first().is_some_and(|holder| follow(world, 0, *holder, owner) == Fate::Delivered)
+            holders
+                .first()
+                .is_some_and(|holder| follow(world, 0, *holder, owner) == Fate::Delivered)
         }
         ["no", what, "from", name] => {
             let machine = node(name)?;
-            !world.traps.steps.iter().flatten().any(|step| (step.machine, step.what) == (machine, what))
+            !world
+                .traps
+                .steps
+                .iter()
+                .flatten()
+                .any(|step| (step.machine, step.what) == (machine, what))
         }
         ["term", number] => term() == number.parse().ok(),
         _ => return Err(format!("unknown expectation {words:?}")),
@@ -176,16 +263,28 @@ fn expect(world: &World, words: &[&str]) -> Result<(), String> {
     if is_true {
         Ok(())
     } else {
-        Err(format!("expected {}; the holders are {names:?}, in term {:?}", words.join(" "), term()))
+        Err(format!(
+            "expected {}; the holders are {names:?}, in term {:?}",
+            words.join(" "),
+            term()
+        ))
     }
 }
 
 fn node(name: &str) -> Result<usize, String> {
-    let number = name.strip_prefix('n').and_then(|number| number.parse::<usize>().ok());
-    number.and_then(|number| number.checked_sub(1)).ok_or_else(|| format!("`{name}` is no node"))
+    let number = name
+        .strip_prefix('n')
+        .and_then(|number| number.parse::<usize>().ok());
+    number
+        .and_then(|number| number.checked_sub(1))
+        .ok_or_else(|| format!("`{name}` is no node"))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let milliseconds = text.strip_suffix("ms").and_then(|number| number.parse().ok());
-    milliseconds.map(Duration::from_millis).ok_or_else(|| format!("`{text}` is no time, such as `100ms`"))
+    let milliseconds = text
+        .strip_suffix("ms")
+        .and_then(|number| number.parse().ok());
+    milliseconds
+        .map(Duration::from_millis)
+        .ok_or_else(|| format!("`{text}` is no time, such as `100ms`"))
 }

@@ -1,16 +1,26 @@
-//! A simulator for whole clusters. Real cores, supervisors and guards run on a virtual clock, with simulated kernels,
-//! channels, clients and a network with faults. The same seed always gives the same run.
+//! A simulator for whole clusters. Real cores, supervisors and guards run on a virtual clock, with
+//! simulated kernels, channels, clients and a network with faults. The same seed always gives the
+//! same run.
 //!
-//! * The simulation: `world` has the queue of events. `machine`, `kernel`, `daemon` and `guard` are the parts of a node,
-//!   and `actions` carries out what the cores request. `network`, `gossip` and `client` are the rest.
-//! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
-//!   it happen. `invariants` checks the promises of `src/core/PROTOCOL.md` after every event, and `converged` the state at the end.
-//! * Faults at exact `steps` of an election: `scenarios` has named scripts, and `search` tries all placements.
-//! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), `scale`
-//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that clients don't reach),
-//!   `ring` (where packets are passed on), and `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
+//! * The simulation: `world` has the queue of events. `machine`, `kernel`, `daemon` and `guard` are
+//!   the parts of a node, and `actions` carries out what the cores request. `network`, `gossip` and
+//!   `client` are the rest.
+//! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes
+//!   wrong, and `inject` lets it happen. `invariants` checks the promises of `src/core/PROTOCOL.md`
+//!   after every event, and `converged` the state at the end.
+//! * Faults at exact `steps` of an election: `scenarios` has named scripts, and `search` tries all
+//!   placements.
+//! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
+//!   `takeover` (how long it takes), `scale` (up to 64 nodes), `overload` (late daemons), `splits`
+//!   (partly broken networks), `paths` (holders that clients don't reach), `ring` (where packets
+//!   are passed on), and `firewall` (nodes without communication). `replication` adds forwarders
+//!   and connections to a cluster.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "no node runs this code"
+)]
 
 mod actions;
 mod client;

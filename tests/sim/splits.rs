@@ -14,21 +14,32 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Nodes with these settings, of which the first one has the highest priority.
 fn nodes(count: usize, seed: u64, node: &Node, common: &Common) -> World {
-    let nodes: Vec<Node> =
-        (0..count).map(|index| Node { base_priority: 150 - 20 * index as u8, ..node.clone() }).collect();
+    let nodes: Vec<Node> = (0..count)
+        .map(|index| Node {
+            base_priority: 150 - 20 * index as u8,
+            ..node.clone()
+        })
+        .collect();
     World::new(seed, &nodes, common, &vec![0; count], Trace::silent())
 }
 
 fn separate_first(world: &mut World, is_separate: bool) {
     let stations = 0..world.machines.len() + CLIENTS;
-    world.inject(&Fault::Partition(stations.map(|station| u8::from(is_separate && station == 0)).collect()));
+    world.inject(&Fault::Partition(
+        stations
+            .map(|station| u8::from(is_separate && station == 0))
+            .collect(),
+    ));
 }
 
 fn holders(world: &World) -> Vec<usize> {
-    (0..world.machines.len()).filter(|machine| world.machines[*machine].answers(0)).collect()
+    (0..world.machines.len())
+        .filter(|machine| world.machines[*machine].answers(0))
+        .collect()
 }
 
-/// The best node starts behind a switch port that forwards only later. Returns at the moment when it does.
+/// The best node starts behind a switch port that forwards only later. Returns at the moment when
+/// it does.
 fn boot_behind_blocked_port(world: &mut World) {
     separate_first(world, true);
     (1..world.machines.len()).for_each(|machine| world.start(machine));
@@ -41,14 +52,20 @@ fn boot_behind_blocked_port(world: &mut World) {
 #[test]
 fn after_a_split_a_node_that_may_not_preempt_leaves_the_vip_to_the_older_holder() {
     for seed in 0..40 {
-        let node = Node { preempt: false, ..Node::plain(0) };
+        let node = Node {
+            preempt: false,
+            ..Node::plain(0)
+        };
         let mut world = nodes(2 + seed as usize % 2, seed, &node, &Common::defaults(false));
         boot_behind_blocked_port(&mut world);
         assert_eq!(holders(&world), [0, 1]);
         let healed_at = world.now;
         world.run_to(healed_at + SECOND * 3);
         assert_eq!(
-            (holders(&world), world.invariants.transitions_since(healed_at)),
+            (
+                holders(&world),
+                world.invariants.transitions_since(healed_at)
+            ),
             (vec![1], 1),
             "seed {seed}"
         );
@@ -59,7 +76,10 @@ fn after_a_split_a_node_that_may_not_preempt_leaves_the_vip_to_the_older_holder(
 #[test]
 fn after_a_split_the_preempt_delay_counts_from_the_repair() {
     for seed in 0..40 {
-        let common = Common { preempt_delay: SECOND * 3, ..Common::defaults(seed % 2 == 0) };
+        let common = Common {
+            preempt_delay: SECOND * 3,
+            ..Common::defaults(seed % 2 == 0)
+        };
         let mut world = nodes(3, seed, &Node::plain(0), &common);
         boot_behind_blocked_port(&mut world);
         world.run_to(world.now + SECOND * 5 / 2);
@@ -73,13 +93,22 @@ fn after_a_split_the_preempt_delay_counts_from_the_repair() {
 #[test]
 fn a_holder_that_sends_but_receives_nothing_is_replaced() {
     for count in [2, 3] {
-        let common = Common { watches_neighbours: true, ..Common::defaults(false) };
+        let common = Common {
+            watches_neighbours: true,
+            ..Common::defaults(false)
+        };
         let mut world = nodes(count, 1, &Node::plain(0), &common);
         (0..count).for_each(|machine| world.start(machine));
         world.run_to(world.now + SECOND * 5);
         for cut in [true, false] {
             (1..count + CLIENTS).for_each(|from| world.inject(&Fault::Cut { from, to: 0, cut }));
-            world.inject_for(&Fault::Neighbours { machine: 0, reached: !cut }, SECOND * 4);
+            world.inject_for(
+                &Fault::Neighbours {
+                    machine: 0,
+                    reached: !cut,
+                },
+                SECOND * 4,
+            );
             assert_eq!(holders(&world), [usize::from(cut)]);
         }
         assert_eq!(world.invariants.violations, []);
@@ -88,13 +117,30 @@ fn a_holder_that_sends_but_receives_nothing_is_replaced() {
 
 #[test]
 fn a_node_that_received_the_holder_after_it_lost_its_neighbours_takes_over() {
-    let common = Common { watches_neighbours: true, ..Common::defaults(false) };
+    let common = Common {
+        watches_neighbours: true,
+        ..Common::defaults(false)
+    };
     let mut world = nodes(2, 1, &Node::plain(0), &common);
     (0..2).for_each(|machine| world.start(machine));
     world.run_to(world.now + SECOND * 5);
-    (0..2).for_each(|machine| world.inject(&Fault::Neighbours { machine, reached: true }));
-    world.inject(&Fault::Neighbours { machine: 0, reached: false });
-    world.inject_for(&Fault::Neighbours { machine: 1, reached: false }, SECOND * 2);
+    (0..2).for_each(|machine| {
+        world.inject(&Fault::Neighbours {
+            machine,
+            reached: true,
+        })
+    });
+    world.inject(&Fault::Neighbours {
+        machine: 0,
+        reached: false,
+    });
+    world.inject_for(
+        &Fault::Neighbours {
+            machine: 1,
+            reached: false,
+        },
+        SECOND * 2,
+    );
     assert_eq!(holders(&world), [0]);
     world.inject_for(&Fault::PowerOff(0), SECOND * 4);
     assert_eq!(holders(&world), [1]);
@@ -103,45 +149,120 @@ fn a_node_that_received_the_holder_after_it_lost_its_neighbours_takes_over() {
 #[test]
 fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
     for service in [Some(2), None] {
-        let common = Common { backends: 1, rise: 2, check_interval: Some(SECOND), ..Common::defaults(false) };
-        let mut world = nodes(2, 1, &Node { service, ..Node::plain(0) }, &common);
+        let common = Common {
+            backends: 1,
+            rise: 2,
+            check_interval: Some(SECOND),
+            ..Common::defaults(false)
+        };
+        let mut world = nodes(
+            2,
+            1,
+            &Node {
+                service,
+                ..Node::plain(0)
+            },
+            &common,
+        );
         (0..2).for_each(|machine| world.start(machine));
         world.run_to(world.now + SECOND * 5);
-        world.inject(&Fault::Reach { machine: 0, backend: 0, reaches: false });
-        world.inject_for(&Fault::Link { machine: 0, up: false }, SECOND * 15);
+        world.inject(&Fault::Reach {
+            machine: 0,
+            backend: 0,
+            reaches: false,
+        });
+        world.inject_for(
+            &Fault::Link {
+                machine: 0,
+                up: false,
+            },
+            SECOND * 15,
+        );
         let returned_at = world.now;
-        world.inject_for(&Fault::Link { machine: 0, up: true }, SECOND * 2);
+        world.inject_for(
+            &Fault::Link {
+                machine: 0,
+                up: true,
+            },
+            SECOND * 2,
+        );
         assert_eq!(
-            (holders(&world), world.invariants.transitions_since(returned_at)),
+            (
+                holders(&world),
+                world.invariants.transitions_since(returned_at)
+            ),
             (vec![1], 1),
             "{service:?}"
         );
-        world.inject_for(&Fault::Reach { machine: 0, backend: 0, reaches: true }, SECOND * 7);
+        world.inject_for(
+            &Fault::Reach {
+                machine: 0,
+                backend: 0,
+                reaches: true,
+            },
+            SECOND * 7,
+        );
         assert_eq!(converged(&world), Ok(vec![Some(0)]));
     }
 }
 
 #[test]
 fn a_holder_of_much_higher_priority_that_alone_loses_its_backends_hands_over_after_the_proof() {
-    let common = Common { backends: 1, check_interval: Some(SECOND), ..Common::defaults(false) };
-    let mut world = nodes(2, 1, &Node { service: Some(1), ..Node::plain(0) }, &common);
+    let common = Common {
+        backends: 1,
+        check_interval: Some(SECOND),
+        ..Common::defaults(false)
+    };
+    let mut world = nodes(
+        2,
+        1,
+        &Node {
+            service: Some(1),
+            ..Node::plain(0)
+        },
+        &common,
+    );
     (0..2).for_each(|machine| world.start(machine));
     world.run_to(world.now + SECOND * 5);
-    world.inject(&Fault::Reach { machine: 0, backend: 0, reaches: false });
+    world.inject(&Fault::Reach {
+        machine: 0,
+        backend: 0,
+        reaches: false,
+    });
     world.run_to(world.now + SECOND * 3 / 2);
     assert_eq!(holders(&world), [1]);
 }
 
 #[test]
 fn a_holder_whose_checks_confirm_the_failures_of_its_clients_hands_over_at_once() {
-    let common = Common { backends: 2, check_interval: Some(SECOND), fall: 3, ..Common::defaults(false) };
-    let mut world = nodes(2, 1, &Node { service: Some(30), ..Node::plain(0) }, &common);
+    let common = Common {
+        backends: 2,
+        check_interval: Some(SECOND),
+        fall: 3,
+        ..Common::defaults(false)
+    };
+    let mut world = nodes(
+        2,
+        1,
+        &Node {
+            service: Some(30),
+            ..Node::plain(0)
+        },
+        &common,
+    );
     (0..2).for_each(|machine| world.start(machine));
     world.run_to(world.now + SECOND * 15);
     assert_eq!(holders(&world), [0]);
     for backend in 0..2 {
-        world.inject(&Fault::Reach { machine: 0, backend, reaches: false });
-        world.inject(&Fault::ConnectFailed { machine: 0, backend });
+        world.inject(&Fault::Reach {
+            machine: 0,
+            backend,
+            reaches: false,
+        });
+        world.inject(&Fault::ConnectFailed {
+            machine: 0,
+            backend,
+        });
     }
     // Checks without an answer would be awaited for 20 ms.
     world.run_to(world.now + Duration::from_millis(19));
@@ -151,15 +272,27 @@ fn a_holder_whose_checks_confirm_the_failures_of_its_clients_hands_over_at_once(
 #[test]
 fn a_move_that_replaces_another_goes_through_no_third_node() {
     for seed in 0..10 {
-        let common = Common { gossip: Some(SECOND / 2), ..Common::defaults(false) };
+        let common = Common {
+            gossip: Some(SECOND / 2),
+            ..Common::defaults(false)
+        };
         let mut world = nodes(3, seed, &Node::plain(0), &common);
         (0..3).for_each(|machine| world.start(machine));
         world.run_to(world.now + SECOND * 5);
         for to in [1, 2] {
-            let (target, value) =
-                (OverrideTarget::Vip { vip: vip_name(0) }, OverrideValue::Holder(Some(member(to))));
-            let (command, begin) =
-                (OperatorCommand { machine: to - 1, target, value, lasting: None }, world.now);
+            let (target, value) = (
+                OverrideTarget::Vip { vip: vip_name(0) },
+                OverrideValue::Holder(Some(member(to))),
+            );
+            let (command, begin) = (
+                OperatorCommand {
+                    machine: to - 1,
+                    target,
+                    value,
+                    lasting: None,
+                },
+                world.now,
+            );
             world.inject_for(&Fault::Command(command), SECOND * 3);
             assert_eq!(
                 (holders(&world), world.invariants.transitions_since(begin)),

@@ -1,7 +1,7 @@
 //! The steps of an election at which a fault can strike: `scenarios` and `search` set traps there.
 //!
-//! What a cluster at rest does all the time is *routine*: decisions, regular advertisements, and the renewals of holds and grants. A
-//! scenario can set a trap there, but the search doesn't.
+//! What a cluster at rest does all the time is *routine*: decisions, regular advertisements, and
+//! the renewals of holds and grants. A scenario can set a trap there, but the search doesn't.
 
 use std::time::Duration;
 
@@ -68,7 +68,8 @@ pub(crate) struct Traps {
 }
 
 impl World {
-    /// Records a step. Returns the effect of a trap there; the caller stops the process, or drops or delays the packet.
+    /// Records a step. Returns the effect of a trap there; the caller stops the process, or drops
+    /// or delays the packet.
     pub(crate) fn reach(&mut self, step: Step, is_routine: bool) -> Option<Effect> {
         let Traps { steps, set } = &mut self.traps;
         let number = steps.as_ref()?.len();
@@ -79,22 +80,47 @@ impl World {
                 (*machine, *place, &**what) == (step.machine, step.place, step.what)
             }
         })?;
-        let effect =
-            if let Trigger::Every(..) = set[position].0 { set[position].1 } else { set.remove(position).1 };
-        self.trace.note(self.now, || format!("-- {effect:?} at {step:?}"));
+        let effect = if let Trigger::Every(..) = set[position].0 {
+            set[position].1
+        } else {
+            set.remove(position).1
+        };
+        self.trace
+            .note(self.now, || format!("-- {effect:?} at {step:?}"));
         let (machine, daemon) = (step.machine, step.place == Place::Daemon);
         let faults = match effect {
             Effect::Lose | Effect::Delay(_) => vec![],
             Effect::Pause(time) => vec![(time, Fault::Continue(machine))],
             Effect::Freeze(time) => {
                 vec![
-                    (Duration::ZERO, Fault::Stop { machine, daemon: true, guard: true }),
+                    (
+                        Duration::ZERO,
+                        Fault::Stop {
+                            machine,
+                            daemon: true,
+                            guard: true,
+                        },
+                    ),
                     (time, Fault::Continue(machine)),
                 ]
             }
-            Effect::Crash => vec![(Duration::ZERO, Fault::Kill { machine, daemon, guard: !daemon })],
+            Effect::Crash => vec![(
+                Duration::ZERO,
+                Fault::Kill {
+                    machine,
+                    daemon,
+                    guard: !daemon,
+                },
+            )],
             Effect::Restart => vec![
-                (Duration::ZERO, Fault::Kill { machine, daemon: true, guard: false }),
+                (
+                    Duration::ZERO,
+                    Fault::Kill {
+                        machine,
+                        daemon: true,
+                        guard: false,
+                    },
+                ),
                 (Duration::from_millis(1), Fault::Start(machine)),
             ],
         };
@@ -105,7 +131,8 @@ impl World {
         Some(effect)
     }
 
-    /// The name of what a daemon is about to do, if that is a step. After a round with steps, its sleep is one, too.
+    /// The name of what a daemon is about to do, if that is a step. After a round with steps, its
+    /// sleep is one, too.
     pub(crate) fn name_of(&mut self, index: usize, step: &round::Step) -> Option<&'static str> {
         let name = match step {
             round::Step::Output(Output::Advertise(advertisement)) => {
@@ -137,8 +164,14 @@ impl World {
         name
     }
 
-    /// The name of a message to one machine, unless it only renews or acknowledges something, or the recipient is dead.
-    pub(crate) fn name_of_message(&self, from: usize, to: usize, message: &Message) -> Option<&'static str> {
+    /// The name of a message to one machine, unless it only renews or acknowledges something, or
+    /// the recipient is dead.
+    pub(crate) fn name_of_message(
+        &self,
+        from: usize,
+        to: usize,
+        message: &Message,
+    ) -> Option<&'static str> {
         let is_routine = match message {
             Message::VoteRequest(_) => self.machines[from].answers(0),
             Message::Grant(_) => self.machines[to].answers(0),
@@ -151,7 +184,11 @@ impl World {
 
 pub(crate) fn message_name(message: &Message) -> &'static str {
     match message {
-        Message::Advertisement(advertisement) if advertisement.vips.iter().any(|vip| vip.claims) => "claim",
+        Message::Advertisement(advertisement)
+            if advertisement.vips.iter().any(|vip| vip.claims) =>
+        {
+            "claim"
+        }
         Message::Advertisement(_) => "advertisement",
         Message::Query => "query",
         Message::Resignation(_) => "resignation",

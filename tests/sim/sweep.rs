@@ -1,13 +1,14 @@
 //! Runs many seeds.
 //!
-//! A seed changes its course with every change of the messages. So a fault that one has found gets a script in `scenarios/`.
+//! A seed changes its course with every change of the messages. So a fault that one has found gets
+//! a script in `scenarios/`.
 //!
 //! * `cargo test --test sim` runs 1,000 seeds.
 //! * `SIM_SEED=0x2a cargo test --test sim replay -- --nocapture` prints the trace of one seed.
 //! * `SIM_SEEDS=1000000 cargo test --release --test sim sweep -- --nocapture` runs a million seeds.
 //! * `SIM_FIRST=1000000` starts at that seed instead of 0.
-//! * `SIM_RING_SEEDS=5000` runs that many seeds with `active = "all"`. With `SIM_SEED`, it replays such a seed.
-//!   `SIM_GROUP_SEEDS` is the same for groups.
+//! * `SIM_RING_SEEDS=5000` runs that many seeds with `active = "all"`. With `SIM_SEED`, it replays
+//!   such a seed. `SIM_GROUP_SEEDS` is the same for groups.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -27,22 +28,50 @@ fn sweep() {
     let outcomes = on_all_processors(&(first..first + seeds).collect::<Vec<_>>(), |seed| {
         (*seed, run(*seed, Vips::Single, Trace::silent()))
     });
-    let failures: Vec<&(u64, Outcome)> = outcomes.iter().filter(|(_, o)| o.failure.is_some()).collect();
+    let failures: Vec<&(u64, Outcome)> = outcomes
+        .iter()
+        .filter(|(_, o)| o.failure.is_some())
+        .collect();
     // Two versions of the program with the same behaviour print the same number.
-    let traces = outcomes.iter().fold(0_u64, |all, (_, outcome)| all.rotate_left(7) ^ outcome.hash);
-    println!("{seeds} seeds: {} failed; traces {traces:#018x}", failures.len());
+    let traces = outcomes
+        .iter()
+        .fold(0_u64, |all, (_, outcome)| all.rotate_left(7) ^ outcome.hash);
+    println!(
+        "{seeds} seeds: {} failed; traces {traces:#018x}",
+        failures.len()
+    );
     for (seed, outcome) in failures.iter().take(40) {
         let failure = outcome.failure.as_deref().unwrap_or_default();
         println!("seed {seed:#x} ({} nodes): {failure}\n", outcome.nodes);
     }
-    let listed: Vec<String> = failures.iter().map(|(seed, _)| format!("{seed:#x}")).take(40).collect();
-    assert!(failures.is_empty(), "{} seeds failed: {}", failures.len(), listed.join(" "));
+    let listed: Vec<String> = failures
+        .iter()
+        .map(|(seed, _)| format!("{seed:#x}"))
+        .take(40)
+        .collect();
+    assert!(
+        failures.is_empty(),
+        "{} seeds failed: {}",
+        failures.len(),
+        listed.join(" ")
+    );
     if seeds >= SEEDS {
-        // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the next guard continues its
-        // holds. For the core, an interface without addresses is the same as one that is down. Groups have their own test.
-        let exceptions = [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused, Cause::Group];
-        for cause in Cause::VARIANTS.iter().filter(|cause| !exceptions.contains(cause)) {
-            let occurs = outcomes.iter().any(|(_, outcome)| outcome.causes.contains(cause.as_str()));
+        // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the
+        // next guard continues its holds. For the core, an interface without addresses is the same
+        // as one that is down. Groups have their own test.
+        let exceptions = [
+            Cause::GuardLost,
+            Cause::WithoutAddress,
+            Cause::AddressRefused,
+            Cause::Group,
+        ];
+        for cause in Cause::VARIANTS
+            .iter()
+            .filter(|cause| !exceptions.contains(cause))
+        {
+            let occurs = outcomes
+                .iter()
+                .any(|(_, outcome)| outcome.causes.contains(cause.as_str()));
             assert!(occurs, "no transition has the cause {}", cause.as_str());
         }
     }
@@ -64,8 +93,9 @@ fn the_nodes_that_serve_a_vip_are_one_ring_after_all_faults() {
     let seeds = 0..from_environment("SIM_RING_SEEDS").unwrap_or(200);
     let failures =
         seeds.filter_map(|seed| Some((seed, run(seed, Vips::AllActive, Trace::silent()).failure?)));
-    let failures: Vec<String> =
-        failures.map(|(seed, failure)| format!("seed {seed:#x}: {failure}")).collect();
+    let failures: Vec<String> = failures
+        .map(|(seed, failure)| format!("seed {seed:#x}: {failure}"))
+        .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -80,15 +110,24 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn replay() {
-    let Some(seed) = from_environment("SIM_SEED") else { return };
-    let vips = [("SIM_RING_SEEDS", Vips::AllActive), ("SIM_GROUP_SEEDS", Vips::Group)]
-        .into_iter()
-        .find(|(name, _)| from_environment(name).is_some());
+    let Some(seed) = from_environment("SIM_SEED") else {
+        return;
+    };
+    let vips = [
+        ("SIM_RING_SEEDS", Vips::AllActive),
+        ("SIM_GROUP_SEEDS", Vips::Group),
+    ]
+    .into_iter()
+    .find(|(name, _)| from_environment(name).is_some());
     let vips = vips.map_or(Vips::Single, |(_, vips)| vips);
     let outcome = run(seed, vips, Trace::readable());
     let lines = from_environment("SIM_LINES").unwrap_or(100_000) as usize;
     let skipped = outcome.lines.len().saturating_sub(lines);
-    outcome.lines.iter().skip(skipped).for_each(|line| println!("{line}"));
+    outcome
+        .lines
+        .iter()
+        .skip(skipped)
+        .for_each(|line| println!("{line}"));
     if let Some(failure) = outcome.failure {
         panic!("{failure}");
     }
@@ -108,16 +147,24 @@ fn packet_loss_up_to_20_percent_moves_no_vip() {
 }
 
 /// Does the work for each item, on all processors. Returns the results in the order of the items.
-pub(crate) fn on_all_processors<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub(crate) fn on_all_processors<T: Sync, R: Send>(
+    items: &[T],
+    work: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let do_some = || {
         let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        numbers.map_while(|number| Some((number, work(items.get(number)?)))).collect::<Vec<_>>()
+        numbers
+            .map_while(|number| Some((number, work(items.get(number)?))))
+            .collect::<Vec<_>>()
     };
     let mut results: Vec<(usize, R)> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..processors).map(|_| scope.spawn(do_some)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("a run panicked")).collect()
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().expect("a run panicked"))
+            .collect()
     });
     results.sort_by_key(|(number, _)| *number);
     results.into_iter().map(|(_, result)| result).collect()

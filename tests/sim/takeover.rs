@@ -1,5 +1,5 @@
-//! Takeovers, network splits and lost guards, one fault at a time: how long no node answers for the VIP, and how often
-//! it moves.
+//! Takeovers, network splits and lost guards, one fault at a time: how long no node answers for the
+//! VIP, and how often it moves.
 
 use std::time::Duration;
 
@@ -13,14 +13,25 @@ use crate::world::World;
 
 pub(crate) const STEP: Duration = Duration::from_millis(1);
 
-/// Nodes of which the first one has the highest priority and holds the VIP. Their advertisements are not synchronized.
+/// Nodes of which the first one has the highest priority and holds the VIP. Their advertisements
+/// are not synchronized.
 fn cluster(nodes: usize, seed: u64, majority: bool) -> World {
-    cluster_with(nodes, seed, &Common { majority, fenced: true, ..Common::plain(Duration::from_millis(100)) })
+    cluster_with(
+        nodes,
+        seed,
+        &Common {
+            majority,
+            fenced: true,
+            ..Common::plain(Duration::from_millis(100))
+        },
+    )
 }
 
 /// A [`cluster`] with these settings.
 pub(crate) fn cluster_with(nodes: usize, seed: u64, common: &Common) -> World {
-    let nodes: Vec<Node> = (0..nodes).map(|index| Node::plain(200 - index as u8)).collect();
+    let nodes: Vec<Node> = (0..nodes)
+        .map(|index| Node::plain(200 - index as u8))
+        .collect();
     cluster_of(&nodes, seed, common)
 }
 
@@ -28,7 +39,9 @@ pub(crate) fn cluster_with(nodes: usize, seed: u64, common: &Common) -> World {
 pub(crate) fn cluster_of(nodes: &[Node], seed: u64, common: &Common) -> World {
     let mut world = World::new(seed, nodes, common, &vec![0; nodes.len()], Trace::silent());
     for index in 0..nodes.len() {
-        let delay = world.random.up_to(Duration::from_secs(1) / nodes.len().max(5) as u32);
+        let delay = world
+            .random
+            .up_to(Duration::from_secs(1) / nodes.len().max(5) as u32);
         world.run_to(world.now + delay);
         world.start(index);
     }
@@ -57,7 +70,8 @@ fn set_split(world: &mut World, split: bool) {
     }
 }
 
-/// Waits for about this long, so that the next fault begins at a random point of the advertisement interval.
+/// Waits for about this long, so that the next fault begins at a random point of the advertisement
+/// interval.
 pub(crate) fn wait_about(world: &mut World, time: Duration) {
     let time = time + world.random.up_to(Duration::from_millis(200));
     world.run_to(world.now + time);
@@ -77,7 +91,8 @@ pub(crate) fn longest_outage(world: &mut World) -> Duration {
     longest
 }
 
-/// A hand-over takes two probe intervals and a few network delays: release, resignation, votes, and the new address.
+/// A hand-over takes two probe intervals and a few network delays: release, resignation, votes, and
+/// the new address.
 pub(crate) const HAND_OVER: Duration = Duration::from_millis(10);
 
 #[test]
@@ -90,7 +105,11 @@ fn after_a_split_the_majority_s_holder_hands_the_vip_back_in_one_move() {
         set_split(world, false);
         let outage = longest_outage(world);
         assert!(outage <= HAND_OVER, "{outage:?}");
-        assert_eq!(world.invariants.transitions_since(healed_at), 2, "one node releases it, one acquires it");
+        assert_eq!(
+            world.invariants.transitions_since(healed_at),
+            2,
+            "one node releases it, one acquires it"
+        );
         assert_eq!(converged(world), Ok(vec![Some(0)]));
     });
 }
@@ -98,11 +117,17 @@ fn after_a_split_the_majority_s_holder_hands_the_vip_back_in_one_move() {
 #[test]
 fn after_a_lost_link_the_vip_is_handed_back_in_one_move() {
     for_each_cluster(&[3, 5], true, |world| {
-        world.inject(&Fault::Link { machine: 0, up: false });
+        world.inject(&Fault::Link {
+            machine: 0,
+            up: false,
+        });
         wait_about(world, Duration::from_secs(2));
         assert!(world.machines[1].answers(0));
         let healed_at = world.now;
-        world.inject(&Fault::Link { machine: 0, up: true });
+        world.inject(&Fault::Link {
+            machine: 0,
+            up: true,
+        });
         let outage = longest_outage(world);
         assert!(outage <= HAND_OVER, "{outage:?}");
         let transitions = world.invariants.transitions_since(healed_at);
@@ -118,7 +143,11 @@ fn after_a_lost_link_the_vip_is_handed_back_in_one_move() {
 fn a_voter_that_receives_the_resignation_after_the_vote_request_is_asked_again_at_once() {
     for_each_cluster(&[3, 5], true, |world| {
         world.network.quality.jitter = Duration::from_millis(2);
-        world.inject(&Fault::Kill { machine: 0, daemon: true, guard: false });
+        world.inject(&Fault::Kill {
+            machine: 0,
+            daemon: true,
+            guard: false,
+        });
         let outage = longest_outage(world);
         assert!(outage <= HAND_OVER * 2, "{outage:?}");
         world.inject_for(&Fault::Start(0), Duration::from_secs(4));
@@ -129,12 +158,15 @@ fn a_voter_that_receives_the_resignation_after_the_vote_request_is_asked_again_a
 /// From the release by one holder to the announcement by the other one: two network delays.
 const ANNOUNCEMENT: Duration = Duration::from_millis(4);
 
-/// Splits the network until both sides have a holder, and calls `heal`. Returns the longest time during which a client
-/// sent to a machine that did not answer.
+/// Splits the network until both sides have a holder, and calls `heal`. Returns the longest time
+/// during which a client sent to a machine that did not answer.
 fn longest_client_outage(world: &mut World, heal: impl Fn(&mut World)) -> Duration {
     set_split(world, true);
     wait_about(world, Duration::from_secs(4));
-    assert!(world.machines[..2].iter().all(|machine| machine.answers(0)), "both sides hold it");
+    assert!(
+        world.machines[..2].iter().all(|machine| machine.answers(0)),
+        "both sides hold it"
+    );
     heal(world);
     let end = world.now + Duration::from_secs(3);
     let mut served_at: Vec<Time> = vec![world.now; world.clients.len()];
@@ -142,13 +174,20 @@ fn longest_client_outage(world: &mut World, heal: impl Fn(&mut World)) -> Durati
     while world.now < end {
         world.run_to(world.now + STEP);
         for (client, served_at) in world.clients.iter().zip(&mut served_at) {
-            if client[0].holder().is_none_or(|machine| world.machines[machine].answers(0)) {
+            if client[0]
+                .holder()
+                .is_none_or(|machine| world.machines[machine].answers(0))
+            {
                 *served_at = world.now;
             }
             longest = longest.max(world.now.since(*served_at));
         }
     }
-    let answers: Vec<bool> = world.machines.iter().map(|machine| machine.answers(0)).collect();
+    let answers: Vec<bool> = world
+        .machines
+        .iter()
+        .map(|machine| machine.answers(0))
+        .collect();
     assert!(answers[0] && !answers[1..].contains(&true), "{answers:?}");
     longest
 }
@@ -163,8 +202,17 @@ fn after_a_split_without_a_quorum_the_remaining_holder_announces_the_vip_at_once
 
 /// Two nodes of which the first one holds the VIP.
 fn pair(fenced: bool) -> World {
-    let common = Common { fenced, ..Common::plain(Duration::from_millis(100)) };
-    let mut world = World::new(1, &[101, 100].map(Node::plain), &common, &[0; 2], Trace::silent());
+    let common = Common {
+        fenced,
+        ..Common::plain(Duration::from_millis(100))
+    };
+    let mut world = World::new(
+        1,
+        &[101, 100].map(Node::plain),
+        &common,
+        &[0; 2],
+        Trace::silent(),
+    );
     (0..2).for_each(|index| world.start(index));
     world.run_to(world.now + Duration::from_secs(6));
     assert_eq!(converged(&world), Ok(vec![Some(0)]));
@@ -172,7 +220,10 @@ fn pair(fenced: bool) -> World {
 }
 
 fn guard_of_holder(world: &World) -> Option<u64> {
-    world.machines[0].daemon.as_ref().and_then(|daemon| daemon.guard)
+    world.machines[0]
+        .daemon
+        .as_ref()
+        .and_then(|daemon| daemon.guard)
 }
 
 /// Lets time pass, and checks every 5 ms that the first node answers for the VIP.
@@ -187,9 +238,30 @@ fn assert_answers_for(world: &mut World, time: Duration) {
 #[test]
 fn a_guard_that_hangs_or_dies_is_replaced_and_the_vip_stays() {
     for (fault, fenced) in [
-        (Fault::Stop { machine: 0, daemon: false, guard: true }, true),
-        (Fault::Stop { machine: 0, daemon: false, guard: true }, false),
-        (Fault::Kill { machine: 0, daemon: false, guard: true }, true),
+        (
+            Fault::Stop {
+                machine: 0,
+                daemon: false,
+                guard: true,
+            },
+            true,
+        ),
+        (
+            Fault::Stop {
+                machine: 0,
+                daemon: false,
+                guard: true,
+            },
+            false,
+        ),
+        (
+            Fault::Kill {
+                machine: 0,
+                daemon: false,
+                guard: true,
+            },
+            true,
+        ),
     ] {
         let mut world = pair(fenced);
         let (begin, first_guard) = (world.now, guard_of_holder(&world));
@@ -208,15 +280,28 @@ fn a_new_guard_keeps_the_vip_at_every_interval() {
     for interval in [10, 400, 1000, 2000, 40_000].map(Duration::from_millis) {
         for majority in [false, true] {
             println!("{interval:?}, majority: {majority}");
-            let common = Common { majority, fenced: true, ..Common::plain(interval) };
-            let mut world =
-                World::new(1, &[Node::plain(110), Node::plain(100)], &common, &[0, 0], Trace::silent());
+            let common = Common {
+                majority,
+                fenced: true,
+                ..Common::plain(interval)
+            };
+            let mut world = World::new(
+                1,
+                &[Node::plain(110), Node::plain(100)],
+                &common,
+                &[0, 0],
+                Trace::silent(),
+            );
             world.start(0);
             world.start(1);
             world.run_to(world.now + Duration::from_secs(10) + interval * 10);
             let begin = world.now;
             for _ in 0..3 {
-                world.inject(&Fault::Kill { machine: 0, daemon: false, guard: true });
+                world.inject(&Fault::Kill {
+                    machine: 0,
+                    daemon: false,
+                    guard: true,
+                });
                 assert_answers_for(&mut world, Duration::from_secs(3) + interval);
             }
             assert_eq!(world.invariants.transitions_since(begin), 0);
@@ -228,7 +313,11 @@ fn a_new_guard_keeps_the_vip_at_every_interval() {
 #[test]
 fn a_guard_that_dies_just_after_its_start_is_replaced_after_a_delay() {
     let mut world = pair(true);
-    let kill = Fault::Kill { machine: 0, daemon: false, guard: true };
+    let kill = Fault::Kill {
+        machine: 0,
+        daemon: false,
+        guard: true,
+    };
     world.inject_for(&kill, Duration::from_millis(100));
     world.inject_for(&kill, Duration::from_millis(600));
     assert_eq!(guard_of_holder(&world), None);
@@ -246,8 +335,18 @@ fn an_old_holder_of_60_vips_waits_for_a_successor_that_needs_150_ms() {
         preempt_delay: Duration::from_secs(2),
         ..Common::plain(Duration::from_millis(100))
     };
-    let mut world = World::new(1, &[Node::plain(110), Node::plain(100)], &common, &[0, 0], Trace::silent());
-    let held = |world: &World, node: usize| (0..60).filter(|vip| world.machines[node].answers(*vip)).count();
+    let mut world = World::new(
+        1,
+        &[Node::plain(110), Node::plain(100)],
+        &common,
+        &[0, 0],
+        Trace::silent(),
+    );
+    let held = |world: &World, node: usize| {
+        (0..60)
+            .filter(|vip| world.machines[node].answers(*vip))
+            .count()
+    };
     let run_until = |world: &mut World, is_reached: &dyn Fn(&World) -> bool| {
         let end = world.now + Duration::from_secs(5);
         while !is_reached(world) {
@@ -259,10 +358,16 @@ fn an_old_holder_of_60_vips_waits_for_a_successor_that_needs_150_ms() {
     run_until(&mut world, &|world| held(world, 1) == 60);
     world.start(0);
     run_until(&mut world, &|world| held(world, 1) < 60);
-    world.inject(&Fault::Stop { machine: 0, daemon: true, guard: true });
+    world.inject(&Fault::Stop {
+        machine: 0,
+        daemon: true,
+        guard: true,
+    });
     world.run_to(world.now + Duration::from_millis(150));
     assert_eq!((held(&world, 0), held(&world, 1)), (0, 0));
     world.inject(&Fault::Continue(0));
-    run_until(&mut world, &|world| held(world, 0) == 60 || held(world, 1) > 0);
+    run_until(&mut world, &|world| {
+        held(world, 0) == 60 || held(world, 1) > 0
+    });
     assert_eq!(held(&world, 1), 0);
 }

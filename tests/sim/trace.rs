@@ -12,12 +12,18 @@ pub(crate) struct Trace {
 impl Trace {
     /// A trace that only has a hash.
     pub(crate) fn silent() -> Self {
-        Self { hash: 0xcbf2_9ce4_8422_2325, lines: None }
+        Self {
+            hash: 0xcbf2_9ce4_8422_2325,
+            lines: None,
+        }
     }
 
     /// A trace that also records lines.
     pub(crate) fn readable() -> Self {
-        Self { lines: Some(Vec::new()), ..Self::silent() }
+        Self {
+            lines: Some(Vec::new()),
+            ..Self::silent()
+        }
     }
 
     pub(crate) fn hash(&self) -> u64 {
@@ -59,9 +65,19 @@ impl Trace {
     }
 
     pub(crate) fn transition(&mut self, at: Time, machine: usize, transition: &Transition) {
-        self.mix(transition.to as u64 + 7 * u64::from(transition.term) + 1000 * (transition.vip.0 - 1));
+        self.mix(
+            transition.to as u64 + 7 * u64::from(transition.term) + 1000 * (transition.vip.0 - 1),
+        );
         self.note(at, || {
-            let Transition { vip, from, to, cause, priority, term, .. } = transition;
+            let Transition {
+                vip,
+                from,
+                to,
+                cause,
+                priority,
+                term,
+                ..
+            } = transition;
             format!(
                 "n{}, vip{}: {} -> {} ({}), priority {priority}, term {term}",
                 machine + 1,
@@ -75,6 +91,8 @@ impl Trace {
 
     /// FNV-1a over 64-bit words.
     fn mix(&mut self, word: u64) {
-        self.hash = (self.hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(23);
+        self.hash = (self.hash ^ word)
+            .wrapping_mul(0x0100_0000_01b3)
+            .rotate_left(23);
     }
 }

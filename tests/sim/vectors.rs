@@ -1,4 +1,5 @@
-//! Which node holds the VIP: the same results as with keepalived 2.2.7, except where keepalived ends with two holders.
+//! Which node holds the VIP: the same results as with keepalived 2.2.7, except where keepalived
+//! ends with two holders.
 
 use std::time::Duration;
 
@@ -13,7 +14,10 @@ fn pair(weight: i16) -> Cluster {
 
 /// Started nodes without checks.
 fn plain(priorities: &[u8]) -> Cluster {
-    let nodes: Vec<Node> = priorities.iter().map(|priority| Node::new(*priority, &[])).collect();
+    let nodes: Vec<Node> = priorities
+        .iter()
+        .map(|priority| Node::new(*priority, &[]))
+        .collect();
     let mut cluster = Cluster::new(&nodes);
     cluster.start_all();
     cluster
@@ -22,7 +26,11 @@ fn plain(priorities: &[u8]) -> Cluster {
 /// At no time did two nodes of one network hold the VIP.
 #[track_caller]
 fn assert_one_holder(cluster: &Cluster) {
-    assert_eq!(cluster.longest_double(), Duration::ZERO, "two nodes held the VIP");
+    assert_eq!(
+        cluster.longest_double(),
+        Duration::ZERO,
+        "two nodes held the VIP"
+    );
     assert_eq!(cluster.violations(), []);
 }
 
@@ -62,14 +70,21 @@ fn a_node_that_does_not_preempt_leaves_the_vip_to_a_living_holder() {
     assert_eq!(c.stop(1).holder(), Some(2));
     assert_eq!(c.priority(2), Some(102));
     assert_eq!(c.start(1).check(1, 0, false).holder(), Some(2));
-    assert_eq!(c.check(1, 0, true).holder(), Some(1), "the first node preempts");
+    assert_eq!(
+        c.check(1, 0, true).holder(),
+        Some(1),
+        "the first node preempts"
+    );
     assert_eq!(c.priority(1), Some(103));
     assert_one_holder(&c);
 }
 
 #[test]
 fn the_holder_keeps_the_vip_if_no_node_preempts() {
-    let mut c = Cluster::new(&[Node::new(101, &[2]).nopreempt(), Node::new(100, &[2]).nopreempt()]);
+    let mut c = Cluster::new(&[
+        Node::new(101, &[2]).nopreempt(),
+        Node::new(100, &[2]).nopreempt(),
+    ]);
     assert_eq!(c.start(2).check(2, 0, true).holder(), Some(2));
     assert_eq!(c.start(1).check(1, 0, true).holder(), Some(2));
     assert_eq!(c.priority(2), Some(102));
@@ -101,7 +116,10 @@ fn a_failed_check_with_weight_0_makes_the_node_ineligible() {
 
 #[test]
 fn a_recovered_node_that_does_not_preempt_stays_a_backup() {
-    let mut c = Cluster::new(&[Node::new(101, &[0]).nopreempt(), Node::new(100, &[0]).nopreempt()]);
+    let mut c = Cluster::new(&[
+        Node::new(101, &[0]).nopreempt(),
+        Node::new(100, &[0]).nopreempt(),
+    ]);
     c.start_all().checks(&[true, true]);
     assert_eq!(c.holder(), Some(1));
     assert_eq!(c.check(1, 0, false).holder(), Some(2));
@@ -115,7 +133,11 @@ fn of_two_equal_nodes_the_holder_keeps_the_vip_and_after_a_split_the_higher_addr
     assert_eq!(c.start(1).holder(), Some(1));
     assert_eq!(c.start(2).holder(), Some(1));
     c.separate(&[2]).run(Duration::from_secs(3));
-    assert_eq!(c.holders(), [1, 2], "without a quorum each side has a holder");
+    assert_eq!(
+        c.holders(),
+        [1, 2],
+        "without a quorum each side has a holder"
+    );
     assert_eq!(c.reconnect().holder(), Some(2));
 }
 
@@ -198,7 +220,10 @@ fn a_node_is_ineligible_until_its_check_with_weight_0_has_a_result() {
 
 #[test]
 fn the_first_success_raises_the_priority_and_only_the_last_of_fall_failures_lowers_it() {
-    let mut c = Cluster::new(&[Node::new(101, &[5]).rise_fall(3, 3), Node::new(100, &[5]).rise_fall(3, 3)]);
+    let mut c = Cluster::new(&[
+        Node::new(101, &[5]).rise_fall(3, 3),
+        Node::new(100, &[5]).rise_fall(3, 3),
+    ]);
     assert_eq!(c.start_all().checks(&[true, true]).holder(), Some(1));
     assert_eq!(c.priority(1), Some(106));
     for _ in 0..2 {
@@ -213,7 +238,10 @@ fn the_first_success_raises_the_priority_and_only_the_last_of_fall_failures_lowe
 #[test]
 fn a_reversed_check_changes_the_sign_of_its_weight() {
     let reversed = |weight| {
-        let nodes = [Node::new(101, &[weight]).reversed(), Node::new(100, &[weight]).reversed()];
+        let nodes = [
+            Node::new(101, &[weight]).reversed(),
+            Node::new(100, &[weight]).reversed(),
+        ];
         let mut cluster = Cluster::new(&nodes);
         cluster.start_all();
         cluster
@@ -234,7 +262,10 @@ fn a_reversed_check_changes_the_sign_of_its_weight() {
 
 #[test]
 fn of_five_nodes_the_eligible_one_with_the_highest_priority_holds_the_vip() {
-    let nodes: Vec<Node> = (101..=105).rev().map(|priority| Node::new(priority, &[10])).collect();
+    let nodes: Vec<Node> = (101..=105)
+        .rev()
+        .map(|priority| Node::new(priority, &[10]))
+        .collect();
     let mut c = Cluster::new(&nodes);
     assert_eq!(c.start_all().checks(&[true; 5]).holder(), Some(1));
     assert_eq!(c.priority(1), Some(115));
@@ -262,13 +293,25 @@ fn a_stopping_holder_hands_the_vip_to_the_second_best_node() {
 #[test]
 fn the_weights_of_several_checks_are_added() {
     let mut c = Cluster::new(&[Node::new(101, &[2, -20]), Node::new(100, &[2, -20])]);
-    c.start_all().check(1, 0, true).check(1, 1, true).check(2, 0, true).check(2, 1, true);
+    c.start_all()
+        .check(1, 0, true)
+        .check(1, 1, true)
+        .check(2, 0, true)
+        .check(2, 1, true);
     assert_eq!(c.holder(), Some(1));
     assert_eq!(c.priority(1), Some(103));
-    assert_eq!(c.check(1, 0, false).holder(), Some(2), "the first check fails");
+    assert_eq!(
+        c.check(1, 0, false).holder(),
+        Some(2),
+        "the first check fails"
+    );
     assert_eq!((c.priority(1), c.priority(2)), (Some(101), Some(102)));
     assert_eq!(c.check(1, 1, false).holder(), Some(2), "both checks fail");
-    assert_eq!(c.check(1, 0, true).holder(), Some(2), "the second check fails");
+    assert_eq!(
+        c.check(1, 0, true).holder(),
+        Some(2),
+        "the second check fails"
+    );
     assert_eq!(c.priority(1), Some(83));
     assert_one_holder(&c);
 }
@@ -380,7 +423,8 @@ fn a_reload_of_the_same_configuration_moves_nothing() {
     assert_eq!(c.checks(&[true, true]).holder(), Some(1));
     let term = c.term(1);
     for _ in 0..10 {
-        c.reload(1, &Node::new(101, &[2])).run(Duration::from_millis(30));
+        c.reload(1, &Node::new(101, &[2]))
+            .run(Duration::from_millis(30));
         assert_eq!((c.holders(), c.priority(1)), (vec![1], Some(103)));
     }
     assert_eq!(c.holder(), Some(1));
@@ -392,7 +436,8 @@ fn a_reload_of_the_same_configuration_moves_nothing() {
 fn a_holder_that_reloads_with_a_lower_priority_hands_the_vip_over_at_once() {
     let mut c = pair(2);
     assert_eq!(c.checks(&[true, true]).holder(), Some(1));
-    c.reload(1, &Node::new(90, &[2])).run(Duration::from_millis(10));
+    c.reload(1, &Node::new(90, &[2]))
+        .run(Duration::from_millis(10));
     assert_eq!(c.holders(), [2]);
     assert_eq!((c.priority(1), c.priority(2)), (Some(92), Some(102)));
     assert_eq!(c.reload(1, &Node::new(101, &[2])).holder(), Some(1));
@@ -402,7 +447,8 @@ fn a_holder_that_reloads_with_a_lower_priority_hands_the_vip_over_at_once() {
 #[test]
 fn a_reload_can_forbid_and_allow_preemption() {
     let mut c = pair(2);
-    c.checks(&[true, true]).reload(1, &Node::new(101, &[2]).nopreempt());
+    c.checks(&[true, true])
+        .reload(1, &Node::new(101, &[2]).nopreempt());
     assert_eq!(c.check(1, 0, false).holder(), Some(2));
     assert_eq!(c.check(1, 0, true).holder(), Some(2));
     assert_eq!(c.reload(1, &Node::new(101, &[2])).holder(), Some(1));

@@ -38,7 +38,8 @@ const ATTACKER_SEED: u64 = 0x5ea1_ed00_ca57;
 pub(crate) struct World {
     pub(crate) now: Time,
     pub(crate) random: Random,
-    /// Random numbers for gossip only, so that the other packets of a seed are the same with and without gossip.
+    /// Random numbers for gossip only, so that the other packets of a seed are the same with and
+    /// without gossip.
     pub(crate) gossip_random: Random,
     pub(crate) attacker: Attacker,
     pub(crate) common: Common,
@@ -195,7 +196,10 @@ pub(crate) struct Attacker {
 impl Attacker {
     /// An attacker who does nothing yet.
     fn new(seed: u64) -> Self {
-        Self { random: Random::new(seed ^ ATTACKER_SEED), copied: 0 }
+        Self {
+            random: Random::new(seed ^ ATTACKER_SEED),
+            copied: 0,
+        }
     }
 
     /// Begins to copy messages, in two of three runs.
@@ -205,14 +209,21 @@ impl Attacker {
 
     /// After which time and to which machine a copy of a datagram goes, if there is one.
     fn copies(&mut self, machines: usize) -> Option<(Duration, usize)> {
-        let longest = self.random.pick(&[Duration::from_millis(300), Duration::from_secs(10)]);
-        self.random.per_mille(self.copied).then(|| (self.random.up_to(longest), self.random.below(machines)))
+        let longest = self
+            .random
+            .pick(&[Duration::from_millis(300), Duration::from_secs(10)]);
+        self.random
+            .per_mille(self.copied)
+            .then(|| (self.random.up_to(longest), self.random.below(machines)))
     }
 }
 
 /// The content of a datagram.
 #[derive(Debug, Clone)]
-#[allow(clippy::large_enum_variant, reason = "nearly every packet is an advertisement")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every packet is an advertisement"
+)]
 pub(crate) enum Payload {
     Message(Message),
     /// A guard resigns on behalf of its daemon.
@@ -253,16 +264,30 @@ impl Arp {
 }
 
 impl World {
-    /// A world in which no node has started yet. Later nodes have higher addresses. `rates` are the errors of the
-    /// machines' clocks in parts per million.
-    pub(crate) fn new(seed: u64, nodes: &[Node], common: &Common, rates: &[i32], trace: Trace) -> Self {
+    /// A world in which no node has started yet. Later nodes have higher addresses. `rates` are the
+    /// errors of the machines' clocks in parts per million.
+    pub(crate) fn new(
+        seed: u64,
+        nodes: &[Node],
+        common: &Common,
+        rates: &[i32],
+        trace: Trace,
+    ) -> Self {
         let mut random = Random::new(seed);
         let clocks: Vec<Clock> = rates
             .iter()
-            .map(|rate| Clock::new(random.between(Duration::from_secs(1), Duration::from_secs(1000)), *rate))
+            .map(|rate| {
+                Clock::new(
+                    random.between(Duration::from_secs(1), Duration::from_secs(1000)),
+                    *rate,
+                )
+            })
             .collect();
-        let machines: Vec<Machine> =
-            nodes.iter().zip(clocks).map(|(node, clock)| Machine::new(node, common, clock)).collect();
+        let machines: Vec<Machine> = nodes
+            .iter()
+            .zip(clocks)
+            .map(|(node, clock)| Machine::new(node, common, clock))
+            .collect();
         let mut client = || (0..common.vips).map(|_| Client::new(&mut random)).collect();
         let clients = (0..CLIENTS).map(|_| client()).collect();
         let mut world = Self {
@@ -303,7 +328,8 @@ impl World {
 
     pub(crate) fn schedule_at(&mut self, at: Time, event: Event) {
         self.scheduled += 1;
-        self.events.push(Reverse(Scheduled(at, self.scheduled, event)));
+        self.events
+            .push(Reverse(Scheduled(at, self.scheduled, event)));
     }
 
     /// Lets a fault happen as the next event.
@@ -321,7 +347,9 @@ impl World {
         while let Some(Reverse(Scheduled(at, ..))) = self.events.peek()
             && *at <= end
         {
-            let Some(Reverse(Scheduled(at, number, event))) = self.events.pop() else { break };
+            let Some(Reverse(Scheduled(at, number, event))) = self.events.pop() else {
+                break;
+            };
             self.now = at;
             self.trace.event(at, number);
             self.handle_event(event);
@@ -339,9 +367,14 @@ impl World {
     fn report_endless_loop(&mut self) {
         let mut kinds = BTreeMap::new();
         for Reverse(Scheduled(_, _, event)) in self.events.drain() {
-            *kinds.entry(format!("{event:?}").chars().take(14).collect::<String>()).or_insert(0) += 1;
+            *kinds
+                .entry(format!("{event:?}").chars().take(14).collect::<String>())
+                .or_insert(0) += 1;
         }
-        self.invariants.report(self.now, format!("endless events; scheduled were {kinds:?}"));
+        self.invariants.report(
+            self.now,
+            format!("endless events; scheduled were {kinds:?}"),
+        );
     }
 
     pub(crate) fn check_invariants(&mut self) {
@@ -365,8 +398,17 @@ impl World {
         let incarnation = self.new_process();
         let (node, config) = self.machines[index].file.clone();
         (self.machines[index].node, self.machines[index].config) = (node, config);
-        let core = core(index, self.machines.len(), &self.machines[index].node, config, &self.common, local);
-        self.trace.note(self.now, || format!("n{} starts, incarnation {incarnation}", index + 1));
+        let core = core(
+            index,
+            self.machines.len(),
+            &self.machines[index].node,
+            config,
+            &self.common,
+            local,
+        );
+        self.trace.note(self.now, || {
+            format!("n{} starts, incarnation {incarnation}", index + 1)
+        });
         let daemon = Daemon::new(incarnation, core, self.machines.len(), self.now);
         self.machines[index].daemon = Some(daemon);
         self.start_guard(index, &BTreeMap::new(), self.now);
@@ -380,31 +422,59 @@ impl World {
     }
 
     fn start_services(&mut self, index: usize, incarnation: u64) {
-        self.record(index, Input::Listening { service: SERVICE_ID, listening: true });
+        self.record(
+            index,
+            Input::Listening {
+                service: SERVICE_ID,
+                listening: true,
+            },
+        );
         self.report_host(index);
         if self.common.check_interval.is_none() {
             return;
         }
         for backend in 0..self.common.backends {
-            let event = Event::HealthCheck { machine: index, incarnation, backend, repeat: true };
+            let event = Event::HealthCheck {
+                machine: index,
+                incarnation,
+                backend,
+                repeat: true,
+            };
             self.schedule_in(Duration::from_millis(2), event);
         }
         for check in 0..self.machines[index].node.checks.len() {
-            let event = Event::CommandCheck { machine: index, incarnation, check };
+            let event = Event::CommandCheck {
+                machine: index,
+                incarnation,
+                check,
+            };
             self.schedule_in(Duration::from_millis(5), event);
         }
     }
 
     /// Each node can check the VIPs that it has itself.
     pub(crate) fn report_host(&mut self, index: usize) {
-        let sources = (0..self.common.vips).map(|vip| (vip_address(vip), (address(index), false))).collect();
-        self.record(index, Input::Host(Host { sources, ..Host::default() }));
+        let sources = (0..self.common.vips)
+            .map(|vip| (vip_address(vip), (address(index), false)))
+            .collect();
+        self.record(
+            index,
+            Input::Host(Host {
+                sources,
+                ..Host::default()
+            }),
+        );
     }
 
     /// Starts a guard in place of a lost one. It continues with the holds when it is ready.
     pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>) {
-        self.trace.note(self.now, || format!("n{} starts another guard for {holds:?}", index + 1));
-        let at = self.now + self.random.between(Duration::from_millis(2), Duration::from_millis(8));
+        self.trace.note(self.now, || {
+            format!("n{} starts another guard for {holds:?}", index + 1)
+        });
+        let at = self.now
+            + self
+                .random
+                .between(Duration::from_millis(2), Duration::from_millis(8));
         self.start_guard(index, holds, at);
         self.schedule_at(at, Event::WakeGuard(index));
     }
@@ -421,10 +491,20 @@ impl World {
             inherited: holds.get(&id).copied().unwrap_or_default(),
         };
         // A witness does not need the VIPs' interfaces.
-        let count = if self.common.witness == Some(index) { 0 } else { self.common.vips };
+        let count = if self.common.witness == Some(index) {
+            0
+        } else {
+            self.common.vips
+        };
         let vips = (0..count).map(vip_id).map(vip).collect();
         let (id, local) = (self.new_process(), self.machines[index].clock.local(at));
-        self.machines[index].guard = Some(Box::new(GuardProcess::new(id, vips, self.timing, at, local)));
+        self.machines[index].guard = Some(Box::new(GuardProcess::new(
+            id,
+            vips,
+            self.timing,
+            at,
+            local,
+        )));
         self.daemon_mut(index).guard = Some(id);
         self.record(index, Input::GuardIncarnation(incarnation(id)));
     }
@@ -441,7 +521,9 @@ impl World {
                 if let (true, Some(daemon)) = (machine.is_connected(), &mut machine.daemon)
                     && daemon.datagrams.len() < SOCKET_BUFFER
                 {
-                    daemon.datagrams.push_back((datagram, machine.clock.local(self.now)));
+                    daemon
+                        .datagrams
+                        .push_back((datagram, machine.clock.local(self.now)));
                     self.run_daemon(to);
                 } else if self.machines[to].daemon.is_some() {
                     self.record_loss(datagram.payload.name());
@@ -449,36 +531,78 @@ impl World {
             }
             Event::CheckPaths(machine) => self.check_paths(machine),
             Event::Fault(fault) => self.inject(&fault),
-            Event::Arp { to, from, vip, packet } => self.receive_arp(to, from, vip, packet),
+            Event::Arp {
+                to,
+                from,
+                vip,
+                packet,
+            } => self.receive_arp(to, from, vip, packet),
             Event::Gossip { to, from, message } => self.receive_gossip(to, from, message),
-            Event::GossipRound { machine, incarnation } => self.gossip(machine, incarnation),
-            Event::PublishState { machine, incarnation } => self.publish(machine, incarnation),
-            Event::Channel { machine, guard, event } => {
-                if let Some(guard) = self.machines[machine].guard.as_mut().filter(|known| known.id == guard) {
+            Event::GossipRound {
+                machine,
+                incarnation,
+            } => self.gossip(machine, incarnation),
+            Event::PublishState {
+                machine,
+                incarnation,
+            } => self.publish(machine, incarnation),
+            Event::Channel {
+                machine,
+                guard,
+                event,
+            } => {
+                if let Some(guard) = self.machines[machine]
+                    .guard
+                    .as_mut()
+                    .filter(|known| known.id == guard)
+                {
                     guard.channel.push_back(event);
                     self.run_guard(machine);
                 }
             }
-            Event::Reports { machine, guard, reports } => {
+            Event::Reports {
+                machine,
+                guard,
+                reports,
+            } => {
                 let daemon = self.machines[machine].daemon.as_mut();
                 if let Some(daemon) = daemon.filter(|daemon| daemon.guard == Some(guard)) {
                     daemon.reports.push_back(reports);
                     self.run_daemon(machine);
                 }
             }
-            Event::HealthCheck { machine, incarnation, backend, repeat } => {
+            Event::HealthCheck {
+                machine,
+                incarnation,
+                backend,
+                repeat,
+            } => {
                 self.check_backend(machine, incarnation, backend, repeat);
             }
-            Event::CommandCheck { machine, incarnation, check } => {
+            Event::CommandCheck {
+                machine,
+                incarnation,
+                check,
+            } => {
                 let success = self.machines[machine].checks[check];
                 self.send_input(
                     machine,
                     incarnation,
-                    Input::CommandChecked { check: check_id(check), success },
+                    Input::CommandChecked {
+                        check: check_id(check),
+                        success,
+                    },
                 );
                 if self.has_incarnation(machine, incarnation) {
                     let interval = self.common.check_interval.unwrap_or_default();
-                    self.schedule_in(interval, Event::CommandCheck { machine, incarnation, check });
+                    self.schedule_in(
+                        interval,
+                        Event::CommandCheck {
+                            machine,
+                            incarnation,
+                            check,
+                        },
+                    );
                 }
             }
             Event::WakeDaemon(machine) => {
@@ -506,7 +630,10 @@ impl World {
 
     /// Whether a machine's daemon is still the process with this incarnation.
     pub(crate) fn has_incarnation(&self, machine: usize, incarnation: u64) -> bool {
-        self.machines[machine].daemon.as_ref().is_some_and(|daemon| daemon.incarnation == incarnation)
+        self.machines[machine]
+            .daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.incarnation == incarnation)
     }
 
     /// Passes an input from another thread to a daemon.
@@ -526,12 +653,26 @@ impl World {
         }
         let machine = &self.machines[index];
         if machine.runs() {
-            let success = machine.is_connected() && machine.reaches[backend] && self.backends[backend];
+            let success =
+                machine.is_connected() && machine.reaches[backend] && self.backends[backend];
             let (backend, address) = (backend_id(backend), Some(backend_address(backend)));
-            self.send_input(index, incarnation, Input::HealthChecked { backend, address, success });
+            self.send_input(
+                index,
+                incarnation,
+                Input::HealthChecked {
+                    backend,
+                    address,
+                    success,
+                },
+            );
         }
         if let (true, Some(interval)) = (repeat, self.common.check_interval) {
-            let event = Event::HealthCheck { machine: index, incarnation, backend, repeat };
+            let event = Event::HealthCheck {
+                machine: index,
+                incarnation,
+                backend,
+                repeat,
+            };
             self.schedule_in(interval, event);
         }
     }
@@ -562,7 +703,11 @@ impl World {
             }
         }
         if let Some(guard) = &mut self.machines[to].guard {
-            let event = if packet == Arp::Request { guard::Event::Probed } else { guard::Event::Claimed };
+            let event = if packet == Arp::Request {
+                guard::Event::Probed
+            } else {
+                guard::Event::Claimed
+            };
             guard.receive(vip, event(vip, mac(from)));
             self.run_guard(to);
         }
@@ -575,7 +720,8 @@ impl World {
                 None => {}
                 Some(Request::Unicast(to)) => self.send_arp(from, to, vip, Arp::Request),
                 Some(Request::Broadcast) => {
-                    (0..self.machines.len()).for_each(|to| self.send_arp(from, to, vip, Arp::Request));
+                    (0..self.machines.len())
+                        .for_each(|to| self.send_arp(from, to, vip, Arp::Request));
                 }
             }
         }
@@ -583,7 +729,9 @@ impl World {
 
     /// Records that a packet between two nodes is lost, or late (A2).
     pub(crate) fn record_loss(&mut self, what: &str) {
-        if matches!(what, "claim" | "probe" | "reply") || self.common.probe_method == ProbeMethod::Timeout {
+        if matches!(what, "claim" | "probe" | "reply")
+            || self.common.probe_method == ProbeMethod::Timeout
+        {
             self.lost_at = Some(self.now);
         }
     }
@@ -596,7 +744,14 @@ impl World {
         what: &'static str,
         is_step: bool,
     ) -> [Option<Duration>; 2] {
-        let effect = self.reach(Step { machine: from, place: Place::Packet(to), what }, !is_step);
+        let effect = self.reach(
+            Step {
+                machine: from,
+                place: Place::Packet(to),
+                what,
+            },
+            !is_step,
+        );
         let delays = match effect {
             Some(Effect::Lose) => [None, None],
             Some(Effect::Delay(time)) => [Some(time), None],
@@ -605,7 +760,11 @@ impl World {
         if effect.is_some() {
             self.network.healed_at = self.now;
         }
-        if !delays.iter().flatten().any(|delay| *delay <= self.timing.probe_interval()) {
+        if !delays
+            .iter()
+            .flatten()
+            .any(|delay| *delay <= self.timing.probe_interval())
+        {
             self.record_loss(what);
         }
         delays
@@ -614,13 +773,22 @@ impl World {
     pub(crate) fn send_arp(&mut self, from: usize, to: usize, vip: usize, packet: Arp) {
         let delays = if from.max(to) < self.machines.len() {
             // A probe matters only to a kernel that answers.
-            let is_step = packet == Arp::Reply || packet == Arp::Request && self.machines[to].answers(vip);
+            let is_step =
+                packet == Arp::Reply || packet == Arp::Request && self.machines[to].answers(vip);
             self.transport(from, to, packet.name(), is_step)
         } else {
             self.network.transport(from, to, &mut self.random)
         };
         for delay in delays.into_iter().flatten() {
-            self.schedule_in(delay, Event::Arp { to, from, vip, packet });
+            self.schedule_in(
+                delay,
+                Event::Arp {
+                    to,
+                    from,
+                    vip,
+                    packet,
+                },
+            );
         }
     }
 
@@ -656,12 +824,29 @@ impl World {
             return self.record_loss(payload.name());
         }
         self.traffic.messages += 1;
-        let datagram = Datagram { from, to, incarnation, counter, payload: Arc::clone(payload) };
+        let datagram = Datagram {
+            from,
+            to,
+            incarnation,
+            counter,
+            payload: Arc::clone(payload),
+        };
         let is_step = !is_routine && self.machines[to].daemon.is_some();
-        for delay in self.transport(from, to, payload.name(), is_step).into_iter().flatten() {
-            self.schedule_in(delay, Event::Datagram { to, datagram: datagram.clone() });
+        for delay in self
+            .transport(from, to, payload.name(), is_step)
+            .into_iter()
+            .flatten()
+        {
+            self.schedule_in(
+                delay,
+                Event::Datagram {
+                    to,
+                    datagram: datagram.clone(),
+                },
+            );
         }
-        // The simulation has no replay protection for the other kinds; that of `wire::seal` has its own tests.
+        // The simulation has no replay protection for the other kinds; that of `wire::seal` has its
+        // own tests.
         if let Payload::Message(_) = **payload
             && let Some((delay, to)) = self.attacker.copies(self.machines.len())
         {
@@ -671,7 +856,9 @@ impl World {
 
     pub(crate) fn schedule_kernel_check(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        let Some(timer) = machine.kernel.next_timer() else { return };
+        let Some(timer) = machine.kernel.next_timer() else {
+            return;
+        };
         let at = machine.clock.global(timer).max(self.now);
         if machine.kernel.check_at.is_none_or(|known| at < known) {
             machine.kernel.check_at = Some(at);
@@ -687,7 +874,8 @@ impl World {
             return;
         }
         if machine.kernel.remove_expired(local, now) {
-            self.trace.note(now, || format!("n{} kernel: a lease has ended", index + 1));
+            self.trace
+                .note(now, || format!("n{} kernel: a lease has ended", index + 1));
             self.report_interface_change(index);
         }
         self.schedule_kernel_check(index);

@@ -1,4 +1,5 @@
-//! The promises of `config/guide/compatibility.md`: this program accepts the stored examples of each version.
+//! The promises of `config/guide/compatibility.md`: this program accepts the stored examples of
+//! each version.
 //!
 //! `README.md` in this folder describes the files.
 
@@ -21,38 +22,63 @@ use chinthe_wire::{backend_id, check_id, member_id, secret_id, service_id, vip_i
 
 const FOLDER: &str = "tests/versions";
 
-/// The path and the text of this file in the directory of each version. 0.2.0 was never published, and has no messages.
+/// The path and the text of this file in the directory of each version. 0.2.0 was never published,
+/// and has no messages.
 fn stored(name: &str) -> Vec<(String, String)> {
-    let entries = fs::read_dir(FOLDER).expect("a folder").map(|entry| entry.expect("an entry").path());
+    let entries = fs::read_dir(FOLDER)
+        .expect("a folder")
+        .map(|entry| entry.expect("an entry").path());
     let read = |folder: PathBuf| {
         let path = folder.join(name).display().to_string();
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         (path, text)
     };
-    let has_file = |path: &PathBuf| path.is_dir() && !(name == "bytes.txt" && path.ends_with("0.2.0"));
+    let has_file =
+        |path: &PathBuf| path.is_dir() && !(name == "bytes.txt" && path.ends_with("0.2.0"));
     entries.filter(has_file).map(read).collect()
 }
 
-/// Asserts that each stored line has a present one with the same two first words, and with all its other words.
-/// Also writes the present lines beside the build, for the folder of the next version.
+/// Asserts that each stored line has a present one with the same two first words, and with all its
+/// other words. Also writes the present lines beside the build, for the folder of the next version.
 fn assert_lines_are_kept(name: &str, present: &[String]) {
     let fresh = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     fs::write(&fresh, present.join("\n") + "\n").expect("the build's folder is writable");
     let is_kept = |old: &str| {
-        let mut same = present.iter().filter(|new| new.split(' ').take(2).eq(old.split(' ').take(2)));
-        same.any(|new| old.split(' ').all(|word| new.split(' ').any(|kept| kept == word)))
+        let mut same = present
+            .iter()
+            .filter(|new| new.split(' ').take(2).eq(old.split(' ').take(2)));
+        same.any(|new| {
+            old.split(' ')
+                .all(|word| new.split(' ').any(|kept| kept == word))
+        })
     };
     for (path, text) in stored(name) {
         let lost: Vec<&str> = text.lines().filter(|line| !is_kept(line)).collect();
-        assert!(!text.is_empty() && lost.is_empty(), "{path}: {} lacks {lost:#?}", fresh.display());
+        assert!(
+            !text.is_empty() && lost.is_empty(),
+            "{path}: {} lacks {lost:#?}",
+            fresh.display()
+        );
     }
 }
 
 #[test]
 fn the_present_version_has_stored_examples_and_a_section_in_the_changelog() {
-    let version = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".0");
-    assert!(Path::new(FOLDER).join(version).is_dir(), "follow {FOLDER}/README.md for {version}");
-    assert!(include_str!("../../CHANGELOG.md").contains(concat!("\n## [", env!("CARGO_PKG_VERSION"), "]")));
+    let version = concat!(
+        env!("CARGO_PKG_VERSION_MAJOR"),
+        ".",
+        env!("CARGO_PKG_VERSION_MINOR"),
+        ".0"
+    );
+    assert!(
+        Path::new(FOLDER).join(version).is_dir(),
+        "follow {FOLDER}/README.md for {version}"
+    );
+    assert!(include_str!("../../CHANGELOG.md").contains(concat!(
+        "\n## [",
+        env!("CARGO_PKG_VERSION"),
+        "]"
+    )));
 }
 
 /// Nodes compare their digests during an upgrade. A changed default changes the digest, too.
@@ -67,7 +93,10 @@ fn the_file_of_each_version_is_valid_and_has_the_same_digest() {
 
 #[test]
 fn the_options_commands_metrics_and_events_of_each_version_exist() {
-    let mut names: Vec<String> = SETTINGS.iter().map(|setting| format!("option {}", setting.path)).collect();
+    let mut names: Vec<String> = SETTINGS
+        .iter()
+        .map(|setting| format!("option {}", setting.path))
+        .collect();
     names.extend(REMOVED.map(|(path, _)| format!("option {path}")));
     for (words, command) in crate::public_commands() {
         let options = command.get_arguments().filter_map(clap::Arg::get_long);
@@ -77,21 +106,40 @@ fn the_options_commands_metrics_and_events_of_each_version_exist() {
     let scrape = crate::example_scrape();
     for (name, _, labels) in crate::metrics(&scrape) {
         let begin = format!("# TYPE {name} ");
-        let kind = scrape.lines().find_map(|line| line.strip_prefix(&begin)).expect("a metric has a type");
+        let kind = scrape
+            .lines()
+            .find_map(|line| line.strip_prefix(&begin))
+            .expect("a metric has a type");
         names.push([&["metric", name, kind], &labels[..]].concat().join(" "));
     }
-    names.extend(VOCABULARY.iter().map(|event| [&["event", event.name], event.fields].concat().join(" ")));
+    names.extend(
+        VOCABULARY
+            .iter()
+            .map(|event| [&["event", event.name], event.fields].concat().join(" ")),
+    );
     names.extend(ProblemKind::ALL.map(|kind| format!("problem {}", kind.as_str())));
-    names.extend(Cause::VARIANTS.iter().map(|cause| format!("cause {}", cause.as_str())));
+    names.extend(
+        Cause::VARIANTS
+            .iter()
+            .map(|cause| format!("cause {}", cause.as_str())),
+    );
     assert_lines_are_kept("names.txt", &names);
 }
 
 /// Each value that is no list and no object, with its JSON pointer.
 fn json_values(path: &str, json: &Value) -> BTreeSet<String> {
-    let below = |key: &dyn ToString, value| json_values(&format!("{path}/{}", key.to_string()), value);
+    let below =
+        |key: &dyn ToString, value| json_values(&format!("{path}/{}", key.to_string()), value);
     match json {
-        Value::Object(fields) => fields.iter().flat_map(|(key, value)| below(key, value)).collect(),
-        Value::Array(items) => items.iter().enumerate().flat_map(|(at, item)| below(&at, item)).collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .flat_map(|(key, value)| below(key, value))
+            .collect(),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(at, item)| below(&at, item))
+            .collect(),
         value => [format!("{path} {value}")].into(),
     }
 }
@@ -99,8 +147,12 @@ fn json_values(path: &str, json: &Value) -> BTreeSet<String> {
 #[test]
 fn the_status_of_each_version_is_read_and_written_without_loss() {
     for (path, text) in stored("status.json") {
-        let status: Status = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{path}: {error}"));
-        let new = json_values("", &serde_json::to_value(status).expect("JSON has all types"));
+        let status: Status =
+            serde_json::from_str(&text).unwrap_or_else(|error| panic!("{path}: {error}"));
+        let new = json_values(
+            "",
+            &serde_json::to_value(status).expect("JSON has all types"),
+        );
         let old = json_values("", &text.parse().expect("it is JSON"));
         let lost: Vec<&String> = old.difference(&new).collect();
         assert!(lost.is_empty(), "{path}: lost {lost:#?}");
@@ -109,7 +161,10 @@ fn the_status_of_each_version_is_read_and_written_without_loss() {
 
 #[test]
 fn ids_envelopes_and_copies_of_connections_have_the_bytes_of_each_version() {
-    assert_lines_are_kept("bytes.txt", &[ids(), envelopes(), copies_of_connections()].concat());
+    assert_lines_are_kept(
+        "bytes.txt",
+        &[ids(), envelopes(), copies_of_connections()].concat(),
+    );
 }
 
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
@@ -130,28 +185,69 @@ fn ids() -> Vec<String> {
 fn envelopes() -> Vec<String> {
     let envelope = |channel, node: &str, seed: u8| {
         let keyring = Keyring::new(SECRET, "myweb");
-        Envelope::new(keyring, channel, member_id(node), Incarnation([seed; 16]), [seed; 32])
+        Envelope::new(
+            keyring,
+            channel,
+            member_id(node),
+            Incarnation([seed; 16]),
+            [seed; 32],
+        )
     };
     let (first, second) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-    let (there, back) = (Route { from: first, to: second }, Route { from: second, to: first });
+    let (there, back) = (
+        Route {
+            from: first,
+            to: second,
+        },
+        Route {
+            from: second,
+            to: first,
+        },
+    );
     let reply = |envelope: &mut Envelope, datagram: &[u8], route| {
-        let Ok(Opened::Reply(reply)) = envelope.open(datagram, route, Time::ZERO) else { panic!("no reply") };
+        let Ok(Opened::Reply(reply)) = envelope.open(datagram, route, Time::ZERO) else {
+            panic!("no reply")
+        };
         reply
     };
-    let (mut ha1, mut ha2) = (envelope(Channel::Gossip, "ha1", 1), envelope(Channel::Gossip, "ha2", 2));
+    let (mut ha1, mut ha2) = (
+        envelope(Channel::Gossip, "ha1", 1),
+        envelope(Channel::Gossip, "ha2", 2),
+    );
     let challenge = reply(&mut ha2, &ha1.seal(b"hello", there).concat(), there);
     let proof = reply(&mut ha1, &challenge, back);
     let parts = ha1.seal(&[7; 1100], there);
     // The tag at the end of a datagram depends on all its bytes.
-    let tags = parts.iter().flat_map(|part| part[part.len() - 16..].to_vec()).collect();
-    let mut datagrams = vec![("challenge", challenge), ("proof", proof), ("tags_of_parts", tags)];
-    for channel in
-        [Channel::Advertisement, Channel::Beacon, Channel::Guard, Channel::Gossip, Channel::Connections]
-    {
-        let route = if channel == Channel::Beacon { Route::BEACON } else { there };
-        datagrams.push((channel.as_str(), envelope(channel, "ha1", 1).seal(b"hello", route).concat()));
+    let tags = parts
+        .iter()
+        .flat_map(|part| part[part.len() - 16..].to_vec())
+        .collect();
+    let mut datagrams = vec![
+        ("challenge", challenge),
+        ("proof", proof),
+        ("tags_of_parts", tags),
+    ];
+    for channel in [
+        Channel::Advertisement,
+        Channel::Beacon,
+        Channel::Guard,
+        Channel::Gossip,
+        Channel::Connections,
+    ] {
+        let route = if channel == Channel::Beacon {
+            Route::BEACON
+        } else {
+            there
+        };
+        datagrams.push((
+            channel.as_str(),
+            envelope(channel, "ha1", 1).seal(b"hello", route).concat(),
+        ));
     }
-    datagrams.iter().map(|(name, bytes)| format!("envelope {name} {}", hex(bytes))).collect()
+    datagrams
+        .iter()
+        .map(|(name, bytes)| format!("envelope {name} {}", hex(bytes)))
+        .collect()
 }
 
 fn copies_of_connections() -> Vec<String> {
@@ -162,7 +258,10 @@ fn copies_of_connections() -> Vec<String> {
         backend: address("192.0.2.11:8080"),
         source_port: 40000,
     };
-    let ipv6 = Connection { client: address("[2001:db8::7]:50123"), ..tcp };
+    let ipv6 = Connection {
+        client: address("[2001:db8::7]:50123"),
+        ..tcp
+    };
     let changes = vec![
         Change::Held([tcp.frontend.ip()].into()),
         Change::Begin,
@@ -172,10 +271,27 @@ fn copies_of_connections() -> Vec<String> {
     ];
     let messages = [
         ("start", Message::Start { stream: 300 }),
-        ("next", Message::Next { stream: 300, number: 2 }),
+        (
+            "next",
+            Message::Next {
+                stream: 300,
+                number: 2,
+            },
+        ),
         ("unknown", Message::Unknown { stream: 300 }),
-        ("changes", Message::Changes { stream: 300, number: 2, changes }),
+        (
+            "changes",
+            Message::Changes {
+                stream: 300,
+                number: 2,
+                changes,
+            },
+        ),
     ];
-    let encode = |message: &Message| hex(&postcard::to_stdvec(message).expect("postcard has all types"));
-    messages.iter().map(|(name, message)| format!("connections {name} {}", encode(message))).collect()
+    let encode =
+        |message: &Message| hex(&postcard::to_stdvec(message).expect("postcard has all types"));
+    messages
+        .iter()
+        .map(|(name, message)| format!("connections {name} {}", encode(message)))
+        .collect()
 }

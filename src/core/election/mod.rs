@@ -1,7 +1,8 @@
 //! The election of one VIP: it keeps two nodes from answering for the same address.
 //!
-//! `PROTOCOL.md` in the crate's directory specifies it, and has the diagram of the states. R1 to R18 are its rules. This module knows
-//! nothing about why a node is eligible, or why a holder hands over: that is `policy`.
+//! `PROTOCOL.md` in the crate's directory specifies it, and has the diagram of the states. R1 to
+//! R18 are its rules. This module knows nothing about why a node is eligible, or why a holder hands
+//! over: that is `policy`.
 //!
 //! | module | contents |
 //! |---|---|
@@ -59,11 +60,19 @@ enum State {
     /// This node probes the address. It advertises its claim, except while the address answers.
     Claiming(Vacancy, Attempt),
     /// The guard has the order to add the addresses. It refuses that from `until` on.
-    Acquiring { vacancy: Vacancy, ordered_at: Time, until: Time },
+    Acquiring {
+        vacancy: Vacancy,
+        ordered_at: Time,
+        until: Time,
+    },
     /// The guard has added the addresses, and removes them at `until` unless the hold is renewed.
     Holding { since: Time, until: Time },
     /// The guard has the order to remove the addresses.
-    Releasing { successor: Option<MemberId>, cause: Cause, ordered_at: Time },
+    Releasing {
+        successor: Option<MemberId>,
+        cause: Cause,
+        ordered_at: Time,
+    },
 }
 
 /// One claim, and the probe that is next.
@@ -76,7 +85,8 @@ struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     DueAt(Time),
-    /// The guard repeats this time when it confirms the probe. So the confirmation of an older probe doesn't count.
+    /// The guard repeats this time when it confirms the probe. So the confirmation of an older
+    /// probe doesn't count.
     RequestedAt(Time),
 }
 
@@ -85,7 +95,8 @@ enum Probe {
 pub(crate) enum Action {
     /// A probe, or the first order of a hold.
     Order(VipOrder),
-    /// The guard has to remove the addresses from the interface. With `drain`, the connections of this node should continue.
+    /// The guard has to remove the addresses from the interface. With `drain`, the connections of
+    /// this node should continue.
     Release {
         drain: bool,
     },
@@ -109,7 +120,8 @@ pub(crate) struct SavedElection {
 
 /// The decisions, once in each round (R1).
 impl Election {
-    /// Makes the transitions that follow from the time, the advertisements and this node's eligibility.
+    /// Makes the transitions that follow from the time, the advertisements and this node's
+    /// eligibility.
     pub(crate) fn update(&mut self, situation: &Situation<'_>) {
         let now = situation.now;
         // A hold keeps its term.
@@ -126,7 +138,9 @@ impl Election {
                 self.state = self.seek(None, None, situation);
                 self.report(VipState::Initialize, Cause::Ready, None, situation);
             }
-            (Backup(_) | Claiming(..), Some(cause)) => self.report(VipState::Backup, cause, None, situation),
+            (Backup(_) | Claiming(..), Some(cause)) => {
+                self.report(VipState::Backup, cause, None, situation)
+            }
             (Backup(vacancy), None) => self.state = self.seek(vacancy, None, situation),
             (Claiming(vacancy, attempt), None) => {
                 self.state = self.seek(Some(vacancy), Some(attempt), situation);
@@ -141,7 +155,14 @@ impl Election {
                 self.state = state;
                 self.check_hold(since, until, situation);
             }
-            (Releasing { successor, cause, ordered_at }, _) if now >= ordered_at + GUARD_ANSWER => {
+            (
+                Releasing {
+                    successor,
+                    cause,
+                    ordered_at,
+                },
+                _,
+            ) if now >= ordered_at + GUARD_ANSWER => {
                 self.release(successor, cause, now);
             }
             (state @ Releasing { ordered_at, .. }, _) => {
@@ -163,18 +184,26 @@ impl Election {
             return Backup(None);
         }
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
-        let claimed_until = || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
+        let claimed_until =
+            || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);
             return Backup(None);
         }
-        let mut vacancy = vacancy.unwrap_or_else(|| Vacancy::after_silence(self.last_holder, situation));
-        if !situation.may_claim() || !vacancy.is_left_to(situation.me) && situation.is_better_node_probing() {
+        let mut vacancy =
+            vacancy.unwrap_or_else(|| Vacancy::after_silence(self.last_holder, situation));
+        if !situation.may_claim()
+            || !vacancy.is_left_to(situation.me) && situation.is_better_node_probing()
+        {
             vacancy.postpone(situation.now);
             return Backup(Some(vacancy));
         }
         let free_at = vacancy.free_at(self.last_holder.is_some(), situation);
-        let begins_at = if attempt.is_some() { free_at } else { vacancy.slot_begins_at(free_at, situation) };
+        let begins_at = if attempt.is_some() {
+            free_at
+        } else {
+            vacancy.slot_begins_at(free_at, situation)
+        };
         if situation.now < begins_at {
             self.wake_at(begins_at);
             return Backup(Some(vacancy));
@@ -190,26 +219,50 @@ impl Election {
         situation: &Situation<'_>,
     ) -> State {
         let (now, half) = (situation.now, situation.claim_time() / 2);
-        // R7: however long this node has paused, it gives an order only in the first half of a claim.
-        let mut attempt = attempt.filter(|attempt| now < attempt.claimed_at + half).unwrap_or_else(|| {
-            vacancy.repeat_last_probes();
-            Attempt { claimed_at: now, probe: Probe::DueAt(now) }
-        });
+        // R7: however long this node has paused, it gives an order only in the first half of a
+        // claim.
+        let mut attempt = attempt
+            .filter(|attempt| now < attempt.claimed_at + half)
+            .unwrap_or_else(|| {
+                vacancy.repeat_last_probes();
+                Attempt {
+                    claimed_at: now,
+                    probe: Probe::DueAt(now),
+                }
+            });
         self.wake_at(attempt.claimed_at + half);
 
-        let until = situation.hold_end().min(attempt.claimed_at + situation.claim_time());
+        let until = situation
+            .hold_end()
+            .min(attempt.claimed_at + situation.claim_time());
         let has_grants = until >= now + half.min(situation.timing.hold());
-        if vacancy.needs_only_last_probes() && (!has_grants || situation.claimed_until(|_| true).is_some()) {
+        if vacancy.needs_only_last_probes()
+            && (!has_grants || situation.claimed_until(|_| true).is_some())
+        {
             vacancy.repeat_last_probes();
-            return Claiming(vacancy, Attempt { probe: Probe::DueAt(now), ..attempt });
+            return Claiming(
+                vacancy,
+                Attempt {
+                    probe: Probe::DueAt(now),
+                    ..attempt
+                },
+            );
         }
         if !vacancy.is_free() && matches!(attempt.probe, Probe::DueAt(at) if now >= at) {
             attempt.probe = self.probe(&mut vacancy, situation);
         }
         if vacancy.is_free() {
             self.term = self.term.saturating_add(1);
-            self.actions.push(Action::Order(VipOrder::Hold { until, term: self.term, opens_fence: false }));
-            return Acquiring { vacancy, ordered_at: now, until };
+            self.actions.push(Action::Order(VipOrder::Hold {
+                until,
+                term: self.term,
+                opens_fence: false,
+            }));
+            return Acquiring {
+                vacancy,
+                ordered_at: now,
+                until,
+            };
         }
         if let Probe::DueAt(at) = attempt.probe {
             self.wake_at(at);
@@ -218,10 +271,14 @@ impl Election {
     }
 
     fn probe(&mut self, vacancy: &mut Vacancy, situation: &Situation<'_>) -> Probe {
-        self.actions.extend(vacancy.member_to_query().map(Action::Query));
+        self.actions
+            .extend(vacancy.member_to_query().map(Action::Query));
         match situation.own.probe_method {
             ProbeMethod::Arp => {
-                self.actions.push(Action::Order(VipOrder::Probe(vacancy.target(situation), situation.now)));
+                self.actions.push(Action::Order(VipOrder::Probe(
+                    vacancy.target(situation),
+                    situation.now,
+                )));
                 Probe::RequestedAt(situation.now)
             }
             // R18: the pauses still give a crossing claim the time to arrive.
@@ -235,7 +292,8 @@ impl Election {
         self.wake_at(now);
     }
 
-    /// Releases the VIP if the hold, the fence or the grants end (R8, R13), or if this node loses a conflict (R9).
+    /// Releases the VIP if the hold, the fence or the grants end (R8, R13), or if this node loses a
+    /// conflict (R9).
     fn check_hold(&mut self, since: Time, until: Time, situation: &Situation<'_>) {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
@@ -247,10 +305,17 @@ impl Election {
         }
     }
 
-    /// Ends this node's hold (R10). The resignation follows when the guard has removed the addresses (R11).
+    /// Ends this node's hold (R10). The resignation follows when the guard has removed the
+    /// addresses (R11).
     pub(crate) fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) {
-        self.actions.push(Action::Release { drain: successor.is_some() && cause.leaves_holder_working() });
-        self.state = Releasing { successor, cause, ordered_at: now };
+        self.actions.push(Action::Release {
+            drain: successor.is_some() && cause.leaves_holder_working(),
+        });
+        self.state = Releasing {
+            successor,
+            cause,
+            ordered_at: now,
+        };
         self.wake_at(now + GUARD_ANSWER);
     }
 
@@ -258,7 +323,13 @@ impl Election {
         self.deadline = Some(self.deadline.map_or(at, |known| known.min(at)));
     }
 
-    fn report(&mut self, from: VipState, cause: Cause, phases: Option<Phases>, situation: &Situation<'_>) {
+    fn report(
+        &mut self,
+        from: VipState,
+        cause: Cause,
+        phases: Option<Phases>,
+        situation: &Situation<'_>,
+    ) {
         self.actions.push(Action::Transition(Transition {
             vip: situation.vip,
             from,
@@ -272,11 +343,15 @@ impl Election {
     }
 }
 
-/// Reports of the guard, and resignations. They begin no attempt and give no order for a hold: only a round's decision does.
+/// Reports of the guard, and resignations. They begin no attempt and give no order for a hold: only
+/// a round's decision does.
 impl Election {
-    /// The guard has confirmed a hold until `end`. Returns `false`, and changes nothing, unless that is a renewal.
+    /// The guard has confirmed a hold until `end`. Returns `false`, and changes nothing, unless
+    /// that is a renewal.
     pub(crate) fn extend_hold(&mut self, end: Time) -> bool {
-        let Holding { until, .. } = &mut self.state else { return false };
+        let Holding { until, .. } = &mut self.state else {
+            return false;
+        };
         let is_renewal = *until <= end;
         *until = end.max(*until);
         is_renewal
@@ -285,9 +360,16 @@ impl Election {
     /// The guard has the addresses until `end`.
     pub(crate) fn hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
         match &mut self.state {
-            Acquiring { vacancy, ordered_at, .. } => {
+            Acquiring {
+                vacancy,
+                ordered_at,
+                ..
+            } => {
                 let (cause, phases) = (vacancy.cause, vacancy.phases(*ordered_at, situation.now));
-                self.state = Holding { since: situation.now, until: end };
+                self.state = Holding {
+                    since: situation.now,
+                    until: end,
+                };
                 self.last_holder = Some(situation.me);
                 self.report(VipState::Backup, cause, Some(phases), situation);
             }
@@ -295,14 +377,19 @@ impl Election {
             Holding { until, .. } => *until = end,
             Releasing { .. } => {}
             // The order has expired before its confirmation arrived.
-            Initialize | Backup(_) | Claiming(..) => self.actions.push(Action::Release { drain: false }),
+            Initialize | Backup(_) | Claiming(..) => {
+                self.actions.push(Action::Release { drain: false })
+            }
         }
     }
 
-    /// The guard has removed the addresses, or has not added them. `cause` applies unless this node has ordered the release.
+    /// The guard has removed the addresses, or has not added them. `cause` applies unless this node
+    /// has ordered the release.
     pub(crate) fn hold_ended(&mut self, cause: Cause, situation: &Situation<'_>) {
         match self.state {
-            Releasing { successor, cause, .. } => self.resign(successor, cause, situation),
+            Releasing {
+                successor, cause, ..
+            } => self.resign(successor, cause, situation),
             Holding { .. } => {
                 // An address that another program has removed comes back at once.
                 let stays = cause == Cause::AddressRemoved && situation.own.obstacle.is_none();
@@ -317,8 +404,11 @@ impl Election {
         self.actions.push(Action::Resign(successor));
         self.state = match situation.own.obstacle {
             Some(_) => Initialize,
-            // Without a successor, a machine outside the cluster may have taken the address. So all replies count.
-            None => Backup(successor.map(|_| Vacancy::after_resignation(situation.me, successor, situation))),
+            // Without a successor, a machine outside the cluster may have taken the address. So all
+            // replies count.
+            None => Backup(
+                successor.map(|_| Vacancy::after_resignation(situation.me, successor, situation)),
+            ),
         };
         self.report(VipState::Active, cause, None, situation);
     }
@@ -331,18 +421,22 @@ impl Election {
         situation: &Situation<'_>,
     ) {
         if let Backup(_) | Claiming(..) = self.state {
-            self.state = Backup(Some(Vacancy::after_resignation(member, successor, situation)));
+            self.state = Backup(Some(Vacancy::after_resignation(
+                member, successor, situation,
+            )));
         }
     }
 
-    /// An operator moves the VIP here from a machine outside the cluster, which removes the address just after this node has added it.
+    /// An operator moves the VIP here from a machine outside the cluster, which removes the address
+    /// just after this node has added it.
     pub(crate) fn adopt(&mut self, situation: &Situation<'_>) {
         if let Backup(Some(vacancy)) | Claiming(vacancy, _) = &mut self.state {
             vacancy.adopt(situation.me);
         }
     }
 
-    /// The guard has read all replies, and then sent the probe that was requested at `requested_at`.
+    /// The guard has read all replies, and then sent the probe that was requested at
+    /// `requested_at`.
     pub(crate) fn probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
         if let Claiming(vacancy, attempt) = &mut self.state
             && attempt.probe == Probe::RequestedAt(requested_at)
@@ -351,7 +445,8 @@ impl Election {
         }
     }
 
-    /// Another machine has answered a probe, or has announced the address. `by_ip`: it has answered an ICMP echo request, too.
+    /// Another machine has answered a probe, or has announced the address. `by_ip`: it has answered
+    /// an ICMP echo request, too.
     pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
         if let Claiming(vacancy, _) = &mut self.state {
             vacancy.record_reply(mac, by_ip, situation);
@@ -360,7 +455,9 @@ impl Election {
 
     /// Another machine has probed the address itself. Returns whether this node waits for it (R17).
     pub(crate) fn address_probed_by(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
-        let Claiming(vacancy, _) = &mut self.state else { return false };
+        let Claiming(vacancy, _) = &mut self.state else {
+            return false;
+        };
         vacancy.record_foreign_probe(mac, situation)
     }
 }
@@ -375,7 +472,8 @@ impl Election {
         self.deadline
     }
 
-    /// Whether only news or the deadline can change the state. The rules for vacancies and conflicts also depend on the ages in advertisements.
+    /// Whether only news or the deadline can change the state. The rules for vacancies and
+    /// conflicts also depend on the ages in advertisements.
     pub(crate) fn is_stable(&self, situation: &Situation<'_>) -> bool {
         let mut other_holders = situation.members.holders(situation.vip);
         match self.state {
@@ -403,7 +501,10 @@ impl Election {
     pub(crate) fn advertised_state(&self, now: Time) -> VipState {
         match self.state {
             Holding { until, .. } if now >= until => VipState::Backup,
-            Releasing { cause: Cause::HoldExpired | Cause::NoMajority, .. } => VipState::Backup,
+            Releasing {
+                cause: Cause::HoldExpired | Cause::NoMajority,
+                ..
+            } => VipState::Backup,
             _ => self.public_state(),
         }
     }
@@ -414,18 +515,25 @@ impl Election {
             return Some(situation.me);
         }
         let mut holders = situation.members.holders(situation.vip);
-        let is_present =
-            holders.any(|(id, member, _)| Some(id) == self.last_holder && member.is_present(situation.now));
+        let is_present = holders.any(|(id, member, _)| {
+            Some(id) == self.last_holder && member.is_present(situation.now)
+        });
         self.last_holder.filter(|_| is_present)
     }
 
-    /// The beginning and the end of this node's hold. `None` without one, or while it is being released.
+    /// The beginning and the end of this node's hold. `None` without one, or while it is being
+    /// released.
     pub(crate) fn hold(&self) -> Option<(Time, Time)> {
-        if let Holding { since, until } = self.state { Some((since, until)) } else { None }
+        if let Holding { since, until } = self.state {
+            Some((since, until))
+        } else {
+            None
+        }
     }
 
     pub(crate) fn held_for(&self, now: Time) -> Duration {
-        self.hold().map_or(Duration::ZERO, |(since, _)| now.since(since))
+        self.hold()
+            .map_or(Duration::ZERO, |(since, _)| now.since(since))
     }
 
     /// Whether this node advertises a claim.
@@ -440,7 +548,11 @@ impl Election {
 
     /// The time of the claim that this node probes for. Each new one has to be advertised at once.
     pub(crate) fn claimed_at(&self) -> Option<Time> {
-        if let Claiming(_, attempt) = self.state { self.claims().then_some(attempt.claimed_at) } else { None }
+        if let Claiming(_, attempt) = self.state {
+            self.claims().then_some(attempt.claimed_at)
+        } else {
+            None
+        }
     }
 
     /// Whether the guard has an order for a hold that it has not answered.
@@ -483,6 +595,11 @@ impl Election {
             None if saved.is_backup => Backup(None),
             None => Initialize,
         };
-        Self { state, term: saved.term, last_holder: saved.last_holder, ..Self::default() }
+        Self {
+            state,
+            term: saved.term,
+            last_holder: saved.last_holder,
+            ..Self::default()
+        }
     }
 }

@@ -6,7 +6,8 @@ use crate::ids::VipId;
 use crate::members::{Advertising, Members};
 use crate::time::Time;
 
-/// What decides between two nodes, in this order. Each node advertises its own rank, so all nodes have the same order.
+/// What decides between two nodes, in this order. Each node advertises its own rank, so all nodes
+/// have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     pub(crate) is_pinned: bool,
@@ -32,5 +33,8 @@ impl Rank {
 
 /// The other node that holds a VIP and is alive. Of several, the one with the highest rank.
 pub(crate) fn holder(members: &Members, vip: VipId, now: Time) -> Option<Advertising<'_>> {
-    members.holders(vip).filter(|(_, member, _)| member.is_alive(now)).max_by_key(Rank::of)
+    members
+        .holders(vip)
+        .filter(|(_, member, _)| member.is_alive(now))
+        .max_by_key(Rank::of)
 }

@@ -11,7 +11,8 @@ use crate::time::Time;
 const FIRST_RETRY: Duration = Duration::from_millis(10);
 /// Ten attempts take ten seconds. By then the advertisements have shown the same.
 const MAX_ATTEMPTS: u32 = 10;
-/// The number of messages that are kept: enough for 500 VIPs and 32 members. The oldest ones are dropped first.
+/// The number of messages that are kept: enough for 500 VIPs and 32 members. The oldest ones are
+/// dropped first.
 const CAPACITY: usize = 16_384;
 
 /// The resignations that are not acknowledged yet.
@@ -31,15 +32,23 @@ struct Pending {
 }
 
 impl Outbox {
-    /// Numbers a resignation and sends it to all members. The successor gets it even if it is silent: it may hold the VIP behind a
-    /// network split that has just healed, and only other members may have received its advertisements.
+    /// Numbers a resignation and sends it to all members. The successor gets it even if it is
+    /// silent: it may hold the VIP behind a network split that has just healed, and only other
+    /// members may have received its advertisements.
     pub(crate) fn broadcast(&mut self, resignation: Resignation, members: &Members, now: Time) {
         self.last_id = self.last_id.wrapping_add(1);
         // A resignation also ends all earlier terms.
-        self.messages.retain(|message| message.resignation.vip != resignation.vip);
+        self.messages
+            .retain(|message| message.resignation.vip != resignation.vip);
         for (to, member) in members.iter() {
             if member.is_present(now) || resignation.successor == Some(to) {
-                self.push(to, Resignation { id: self.last_id, ..resignation });
+                self.push(
+                    to,
+                    Resignation {
+                        id: self.last_id,
+                        ..resignation
+                    },
+                );
             }
         }
     }
@@ -49,12 +58,18 @@ impl Outbox {
         if self.messages.len() >= CAPACITY {
             self.messages.remove(0);
         }
-        self.messages.push(Pending { to, resignation, attempts: 0, send_at: Time::ZERO });
+        self.messages.push(Pending {
+            to,
+            resignation,
+            attempts: 0,
+            send_at: Time::ZERO,
+        });
     }
 
     /// Removes the message that `from` has acknowledged.
     pub(crate) fn acknowledge(&mut self, from: MemberId, id: u32) {
-        self.messages.retain(|message| message.to != from || message.resignation.id != id);
+        self.messages
+            .retain(|message| message.to != from || message.resignation.id != id);
     }
 
     /// Returns the messages to send now, and schedules their next attempts.
@@ -89,7 +104,12 @@ mod tests {
     use crate::ids::VipId;
 
     const PEER: MemberId = MemberId(2);
-    const RESIGNATION: Resignation = Resignation { id: 7, vip: VipId(1), term: 1, successor: None };
+    const RESIGNATION: Resignation = Resignation {
+        id: 7,
+        vip: VipId(1),
+        term: 1,
+        successor: None,
+    };
 
     #[test]
     fn a_message_is_resent_at_growing_intervals_until_it_is_acknowledged() {
@@ -106,7 +126,10 @@ mod tests {
         assert_eq!(intervals, [10, 20, 40, 80]);
         outbox.acknowledge(MemberId(3), 7);
         outbox.acknowledge(PEER, 6);
-        assert!(!outbox.is_empty(), "another member or another message was acknowledged");
+        assert!(
+            !outbox.is_empty(),
+            "another member or another message was acknowledged"
+        );
         outbox.acknowledge(PEER, 7);
         assert!(outbox.is_empty());
     }

@@ -48,12 +48,15 @@ impl Situation<'_> {
 
     /// Until when another node counts as the holder, if a member reports that it receives one (R5).
     pub(super) fn holder_reported_until(&self) -> Option<Time> {
-        self.members.holder_reported_until(self.vip, self.me).filter(|at| self.now < *at)
+        self.members
+            .holder_reported_until(self.vip, self.me)
+            .filter(|at| self.now < *at)
     }
 
     /// Until when the claims of the members with such ranks are respected, if there are any (R6).
     ///
-    /// The state of the member doesn't matter. Its guard can still have the order, although its daemon is dead.
+    /// The state of the member doesn't matter. Its guard can still have the order, although its
+    /// daemon is dead.
     pub(super) fn claimed_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
         let claims = self
             .members
@@ -73,7 +76,10 @@ impl Situation<'_> {
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
         let voters = || self.members.count_receivers_of(self.me, lately, self.now) + 1;
-        self.own.wants_vip && self.quorum.is_none_or(|quorum| voters() >= quorum.needed(self.now).into())
+        self.own.wants_vip
+            && self
+                .quorum
+                .is_none_or(|quorum| voters() >= quorum.needed(self.now).into())
     }
 
     /// Whether a node of higher rank waits for the address to stop answering (R4).
@@ -84,45 +90,62 @@ impl Situation<'_> {
         })
     }
 
-    /// The number of candidates whose slots come before that of this node (R2), without the successor.
+    /// The number of candidates whose slots come before that of this node (R2), without the
+    /// successor.
     pub(super) fn count_better_candidates(&self, successor: Option<MemberId>) -> u32 {
-        let candidates =
-            self.members.candidates(self.vip, self.now).filter(|(id, ..)| Some(*id) != successor);
-        candidates.filter(|other| Rank::of(other) > self.own.rank).count() as u32
+        let candidates = self
+            .members
+            .candidates(self.vip, self.now)
+            .filter(|(id, ..)| Some(*id) != successor);
+        candidates
+            .filter(|other| Rank::of(other) > self.own.rank)
+            .count() as u32
     }
 
     /// Until when a majority grants the VIP to this node. `None` if it needs no grants.
     pub(crate) fn granted_until(&self) -> Option<Time> {
-        self.quorum.map(|quorum| quorum.granted_until(self.vip, self.now))
+        self.quorum
+            .map(|quorum| quorum.granted_until(self.vip, self.now))
     }
 
     /// The end of a hold that is ordered or renewed now (R8, R13).
     pub(crate) fn hold_end(&self) -> Time {
         let until = self.now + self.timing.hold();
-        self.granted_until().map_or(until, |granted| until.min(granted))
+        self.granted_until()
+            .map_or(until, |granted| until.min(granted))
     }
 
     /// When and why a holder has to release the VIP, although its guard would keep the addresses.
     pub(super) fn limit_of_hold(&self) -> (Time, Cause) {
         match self.granted_until() {
-            Some(until) => (self.fence_closes_at.min(until - GRANT_MARGIN), Cause::NoMajority),
+            Some(until) => (
+                self.fence_closes_at.min(until - GRANT_MARGIN),
+                Cause::NoMajority,
+            ),
             None => (self.fence_closes_at, Cause::HoldExpired),
         }
     }
 
     /// The other holder to which this node yields (R9). This node's own hold has begun at `since`.
     ///
-    /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn are never alive together.
+    /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
+    /// are never alive together.
     pub(super) fn winner_of_conflict(&self, since: Time) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
-        let others =
-            others.filter(|(_, member, _)| member.advertised_at() >= since && member.is_present(self.now));
-        others.filter(|other| self.yields_to(other, since)).max_by_key(Rank::of).map(|(id, ..)| id)
+        let others = others.filter(|(_, member, _)| {
+            member.advertised_at() >= since && member.is_present(self.now)
+        });
+        others
+            .filter(|other| self.yields_to(other, since))
+            .max_by_key(Rank::of)
+            .map(|(id, ..)| id)
     }
 
     fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time) -> bool {
-        let (own_age, other_age) =
-            (self.now.since(since), vip.held_for + self.now.since(member.advertised_at()));
+        let (own_age, other_age) = (
+            self.now.since(since),
+            vip.held_for + self.now.since(member.advertised_at()),
+        );
         if self.own.rank > Rank::of(other) {
             !self.own.preempts && other_age > own_age + SENIORITY / 2
         } else {

@@ -1,7 +1,9 @@
-//! A VIP without a holder: when this node may claim it, and the address conflict detection (RFC 5227) before the order.
+//! A VIP without a holder: when this node may claim it, and the address conflict detection
+//! (RFC 5227) before the order.
 //!
-//! The cost does not grow with the number of nodes, because only the node that claims sends probes. Most of them go to the MAC address of
-//! the silent holder. Only the last ones are broadcasts: they find a machine that this node doesn't know of, and switches limit their rate.
+//! The cost does not grow with the number of nodes, because only the node that claims sends probes.
+//! Most of them go to the MAC address of the silent holder. Only the last ones are broadcasts: they
+//! find a machine that this node doesn't know of, and switches limit their rate.
 
 use std::time::Duration;
 
@@ -14,11 +16,14 @@ use crate::time::Time;
 use crate::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
 use crate::transition::{Cause, Phases, VipState};
 
-/// The probes that safety needs (R4). The guard sends the third one after it has read the replies to the other two.
+/// The probes that safety needs (R4). The guard sends the third one after it has read the replies
+/// to the other two.
 const LAST_PROBES: u32 = 3;
-/// The probes for a silent holder. The further ones make it unlikely that all probes to a working holder are lost.
+/// The probes for a silent holder. The further ones make it unlikely that all probes to a working
+/// holder are lost.
 const PROBES: u32 = 11;
-/// Each of these steps of the measured packet loss, per mille, adds a probe. At 20 % loss, 21 probes all fail in one of 10^9 cases.
+/// Each of these steps of the measured packet loss, per mille, adds a probe. At 20 % loss, 21
+/// probes all fail in one of 10^9 cases.
 const LOSS_PER_PROBE: u32 = 20;
 
 /// The time from the loss of a holder to the next order or claim of any node.
@@ -45,14 +50,18 @@ pub(super) struct Vacancy {
 impl Vacancy {
     /// No holder advertises the VIP. `last_holder` is the one that this node has last seen.
     pub(super) fn after_silence(last_holder: Option<MemberId>, situation: &Situation<'_>) -> Self {
-        let silent = situation.members.holders(situation.vip).find(|(id, ..)| Some(*id) == last_holder);
+        let silent = situation
+            .members
+            .holders(situation.vip)
+            .find(|(id, ..)| Some(*id) == last_holder);
         Self {
             cause: silent.map_or(Cause::Vacant, |_| Cause::HolderSilent),
             last_holder: silent.map(|(id, ..)| id),
             successor: None,
             began_at: situation.now,
-            silent_for: silent
-                .map_or(Duration::ZERO, |(_, member, _)| situation.now.since(member.last_seen_at())),
+            silent_for: silent.map_or(Duration::ZERO, |(_, member, _)| {
+                situation.now.since(member.last_seen_at())
+            }),
             slots_from: situation.now,
             probes_left: all_probes(situation),
             responder: None,
@@ -97,15 +106,22 @@ impl Vacancy {
         if self.is_left_to(situation.me) {
             return 0;
         }
-        situation.count_better_candidates(self.successor) + u32::from(self.awaits_successor(situation))
+        situation.count_better_candidates(self.successor)
+            + u32::from(self.awaits_successor(situation))
     }
 
-    /// Whether another node is the successor, and has not advertised that it isn't eligible. A node that names itself is eligible.
+    /// Whether another node is the successor, and has not advertised that it isn't eligible. A node
+    /// that names itself is eligible.
     fn awaits_successor(&self, situation: &Situation<'_>) -> bool {
-        self.successor.filter(|id| *id != situation.me).is_some_and(|id| {
-            let state = situation.members.advertised(id, situation.vip).map(|vip| vip.state);
-            state != Some(VipState::Initialize) || self.last_holder == Some(id)
-        })
+        self.successor
+            .filter(|id| *id != situation.me)
+            .is_some_and(|id| {
+                let state = situation
+                    .members
+                    .advertised(id, situation.vip)
+                    .map(|vip| vip.state);
+                state != Some(VipState::Initialize) || self.last_holder == Some(id)
+            })
     }
 
     /// This node can't claim now. When it can again, the better candidates get their slots first.
@@ -113,37 +129,46 @@ impl Vacancy {
         self.slots_from = self.slots_from.max(now);
     }
 
-    /// From when on no node can have the address, or an order for it, that the probes would miss (R3, R18).
-    /// `knows_holder`: this daemon has seen a holder at some time.
+    /// From when on no node can have the address, or an order for it, that the probes would miss
+    /// (R3, R18). `knows_holder`: this daemon has seen a holder at some time.
     pub(super) fn free_at(&self, knows_holder: bool, situation: &Situation<'_>) -> Time {
-        // The advertisement of a holder can be older than its pause, in which a node that this daemon doesn't know has claimed the VIP.
+        // The advertisement of a holder can be older than its pause, in which a node that this
+        // daemon doesn't know has claimed the VIP.
         let knows_all = knows_holder && !situation.members.has_unseen_node(situation.me);
         let started_at = (!knows_all).then_some(situation.started_at);
         let ends = match situation.own.probe_method {
             ProbeMethod::Arp => started_at.map(|at| at + timing::claim_wait(situation.vips)),
             ProbeMethod::Timeout => {
-                let silent_since = started_at.max((!self.follows_resignation()).then_some(self.began_at));
+                let silent_since =
+                    started_at.max((!self.follows_resignation()).then_some(self.began_at));
                 // R6 decides about a claim until it expires.
                 let claims_expired = situation.claimed_until(|_| true).is_none();
                 let members = situation.members.advertising(situation.vip);
-                let members =
-                    members.filter(|(.., vip)| vip.claims && claims_expired || vip.state == VipState::Active);
+                let members = members.filter(|(.., vip)| {
+                    vip.claims && claims_expired || vip.state == VipState::Active
+                });
                 let ends = members.map(|(_, member, _)| {
-                    let theirs =
-                        Timing { hang_timeout: member.advertisement().hang_timeout, ..situation.timing };
+                    let theirs = Timing {
+                        hang_timeout: member.advertisement().hang_timeout,
+                        ..situation.timing
+                    };
                     member.advertised_at() + theirs.stale_time()
                 });
-                ends.chain(silent_since.map(|at| at + situation.timing.stale_time())).max()
+                ends.chain(silent_since.map(|at| at + situation.timing.stale_time()))
+                    .max()
             }
         };
         ends.unwrap_or(Time::ZERO)
     }
 
-    /// When this node claims (R2). Each slot has twice as many candidates as the one before, so many dead ones cost few slots. Within a
-    /// slot they begin in their order.
+    /// When this node claims (R2). Each slot has twice as many candidates as the one before, so
+    /// many dead ones cost few slots. Within a slot they begin in their order.
     pub(super) fn slot_begins_at(&self, free_at: Time, situation: &Situation<'_>) -> Time {
-        let for_successor =
-            if self.awaits_successor(situation) { situation.claim_time() / 2 } else { Duration::ZERO };
+        let for_successor = if self.awaits_successor(situation) {
+            situation.claim_time() / 2
+        } else {
+            Duration::ZERO
+        };
         let (number, slot) = (self.place(situation) + 1, timing::slot(situation.vips));
         let (slots_before, in_slot) = (number.ilog2(), 1 << number.ilog2());
         self.slots_from.max(free_at)
@@ -169,22 +194,33 @@ impl Vacancy {
         self.responder.is_some() && !self.needs_only_last_probes()
     }
 
-    /// The silent holder, if a query goes with the next probe. Queries to a daemon whose kernel answers would only fill its socket.
+    /// The silent holder, if a query goes with the next probe. Queries to a daemon whose kernel
+    /// answers would only fill its socket.
     pub(super) fn member_to_query(&self) -> Option<MemberId> {
-        self.last_holder.filter(|_| !self.follows_resignation() && !self.has_new_reply)
+        self.last_holder
+            .filter(|_| !self.follows_resignation() && !self.has_new_reply)
     }
 
     /// Where the next probe goes.
     pub(super) fn target(&self, situation: &Situation<'_>) -> ProbeTarget {
-        let mac = self
-            .responder
-            .or_else(|| self.mac_of_last_holder(situation).filter(|_| !self.follows_resignation()));
-        ProbeTarget { mac, is_broadcast: mac.is_none() || self.needs_only_last_probes() }
+        let mac = self.responder.or_else(|| {
+            self.mac_of_last_holder(situation)
+                .filter(|_| !self.follows_resignation())
+        });
+        ProbeTarget {
+            mac,
+            is_broadcast: mac.is_none() || self.needs_only_last_probes(),
+        }
     }
 
     /// `None` also if the last holder has been silent for so long that it is no member any more.
     fn mac_of_last_holder(&self, situation: &Situation<'_>) -> Option<Mac> {
-        Some(situation.members.advertised(self.last_holder?, situation.vip)?.mac)
+        Some(
+            situation
+                .members
+                .advertised(self.last_holder?, situation.vip)?
+                .mac,
+        )
     }
 
     /// Counts a probe that has left. Returns when the next one is due.
@@ -192,12 +228,19 @@ impl Vacancy {
         self.probes_left = self.probes_left.saturating_sub(1);
         let is_answered = std::mem::take(&mut self.has_new_reply);
         situation.now
-            + if is_answered { PROBE_INTERVAL_AFTER_REPLY } else { situation.timing.probe_interval() }
+            + if is_answered {
+                PROBE_INTERVAL_AFTER_REPLY
+            } else {
+                situation.timing.probe_interval()
+            }
     }
 
     /// Starts the count again, unless the reply says nothing about the VIP's holder (R16).
     pub(super) fn record_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
-        let sender = situation.members.advertising(situation.vip).find(|(.., vip)| vip.mac == mac);
+        let sender = situation
+            .members
+            .advertising(situation.vip)
+            .find(|(.., vip)| vip.mac == mac);
         let counts = match sender {
             None => !self.follows_resignation() && self.mac_of_last_holder(situation).is_none(),
             Some((.., vip)) if vip.claims || vip.state == VipState::Active => true,
@@ -212,20 +255,26 @@ impl Vacancy {
         }
     }
 
-    /// Starts the count again if the sender of a probe goes first (R17). Between members that exchange messages the claims decide, and with a
-    /// majority the votes.
+    /// Starts the count again if the sender of a probe goes first (R17). Between members that
+    /// exchange messages the claims decide, and with a majority the votes.
     pub(super) fn record_foreign_probe(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
         mac < situation.own.mac
             && !self.follows_resignation()
             && situation.quorum.is_none()
-            && !situation.members.is_connected_mac(situation.vip, mac, situation.now)
+            && !situation
+                .members
+                .is_connected_mac(situation.vip, mac, situation.now)
             && self.restart(false, situation)
     }
 
-    /// A dead node's kernel answers until the address lifetime ends. A machine that objects for longer has to prove by an ICMP echo reply
-    /// that it uses the address. Returns whether the objection counts.
+    /// A dead node's kernel answers until the address lifetime ends. A machine that objects for
+    /// longer has to prove by an ICMP echo reply that it uses the address. Returns whether the
+    /// objection counts.
     fn restart(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
-        let since = self.unproven_since.filter(|_| !by_ip).unwrap_or(situation.now);
+        let since = self
+            .unproven_since
+            .filter(|_| !by_ip)
+            .unwrap_or(situation.now);
         self.unproven_since = Some(since);
         let counts = situation.now.since(since) < situation.timing.longest_lease();
         if counts {

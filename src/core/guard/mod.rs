@@ -1,8 +1,10 @@
-//! The decisions of the guard: when the kernel has the addresses of a VIP, and when it may answer for them.
+//! The decisions of the guard: when the kernel has the addresses of a VIP, and when it may answer
+//! for them.
 //!
-//! The guard process passes events to [`Guard::handle`], and carries out the actions of [`Guard::next_action`] one after the
-//! other. Any action can take long, because other programs lock the kernel, or because the process gets no CPU time. So the guard
-//! plans its work as steps, and each step decides with the time at which the step before it has finished.
+//! The guard process passes events to [`Guard::handle`], and carries out the actions of
+//! [`Guard::next_action`] one after the other. Any action can take long, because other programs
+//! lock the kernel, or because the process gets no CPU time. So the guard plans its work as steps,
+//! and each step decides with the time at which the step before it has finished.
 
 mod protocol;
 mod ring;
@@ -25,14 +27,17 @@ pub use self::vip::{GuardedVip, count_recent};
 
 /// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.
 const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(8)];
-/// How long a guard that ends keeps the rules after a VIP has left. By then the ring goes past this node.
+/// How long a guard that ends keeps the rules after a VIP has left. By then the ring goes past this
+/// node.
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
 /// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
 const ADDRESSES_PER_ACTION: usize = 100;
-/// The guard reads the replies before it has probed this many addresses. The socket has room for about 250, and a probe can have several.
+/// The guard reads the replies before it has probed this many addresses. The socket has room for
+/// about 250, and a probe can have several.
 const ADDRESSES_PER_READ: usize = 16;
-/// The last probes for a silent holder are broadcasts, and each also goes so often to the suspected holder. If 40 % of the packets are lost
-/// in each direction, all 40 probes stay unanswered in one of fifty million cases.
+/// The last probes for a silent holder are broadcasts, and each also goes so often to the suspected
+/// holder. If 40 % of the packets are lost in each direction, all 40 probes stay unanswered in one
+/// of fifty million cases.
 const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
 /// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
@@ -56,7 +61,8 @@ pub enum Event {
     WasDraining(usize),
     /// The interface of a VIP lacks one of its addresses.
     AddressMissing(usize),
-    /// The neighbours have to learn of a VIP again: its interface has another link-layer address, or has more of its addresses.
+    /// The neighbours have to learn of a VIP again: its interface has another link-layer address,
+    /// or has more of its addresses.
     InterfaceChanged(usize),
     /// Another machine has announced a VIP, or has answered a probe.
     Claimed(usize, Mac),
@@ -66,33 +72,39 @@ pub enum Event {
     EchoReply(usize),
 }
 
-/// What the guard process does. It finishes an action before it asks for the next one, except for `Renew`.
+/// What the guard process does. It finishes an action before it asks for the next one, except for
+/// `Renew`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Adds a report to those for the daemon. The process sends them before it waits, and when no action is left.
+    /// Adds a report to those for the daemon. The process sends them before it waits, and when no
+    /// action is left.
     Report(Report),
     /// Sends the reports at once.
     SendReports,
     /// Reports the state of all interfaces to the daemon.
     ReportInterfaces,
-    /// Reads the state of the interfaces. [`Event::Finished`] has the VIPs whose interfaces can't have them.
+    /// Reads the state of the interfaces. [`Event::Finished`] has the VIPs whose interfaces can't
+    /// have them.
     ReadInterfaces,
 
-    /// Removes what an earlier guard has left: these VIPs from their interfaces, and those that don't drain from the loopback
-    /// interface. The process ends if the kernel refuses that. [`Event::AddressMissing`] follows for inherited holds without addresses.
+    /// Removes what an earlier guard has left: these VIPs from their interfaces, and those that
+    /// don't drain from the loopback interface. The process ends if the kernel refuses that.
+    /// [`Event::AddressMissing`] follows for inherited holds without addresses.
     RemoveLeftovers(Vec<usize>),
-    /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface. [`Event::Finished`] follows.
+    /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface.
+    /// [`Event::Finished`] follows.
     AddAddresses(Vec<usize>),
     /// Removes VIPs from their interfaces. [`Event::Finished`] follows.
     RemoveAddresses(Vec<usize>),
     /// Removes VIPs from the loopback interface. [`Event::Finished`] follows.
     RemoveFromLoopback(Vec<usize>),
-    /// Starts to renew the rules for draining VIPs, and the fence and leases of these VIPs. [`Event::Renewed`] follows if there
-    /// are any, and [`Event::FenceChecked`] for each held one.
+    /// Starts to renew the rules for draining VIPs, and the fence and leases of these VIPs.
+    /// [`Event::Renewed`] follows if there are any, and [`Event::FenceChecked`] for each held one.
     Renew(Vec<usize>),
     /// Waits for [`Event::Renewed`].
     AwaitRenewal,
-    /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and [`GuardedVip::is_moving`].
+    /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and
+    /// [`GuardedVip::is_moving`].
     UpdateMoveRules,
     /// Resets all TCP connections of VIPs.
     ResetConnections(Vec<usize>),
@@ -101,17 +113,20 @@ pub enum Action {
     InstallFence,
     /// Puts the fence around VIPs, and opens it for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<usize>),
-    /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again. It must not close earlier than
-    /// without this action: the guard may not have read yet that later beacons have left.
+    /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again.
+    /// It must not close earlier than without this action: the guard may not have read yet that
+    /// later beacons have left.
     ExtendFence(Vec<usize>),
     /// Lets the kernel drop all packets from and to VIPs.
     CloseFence(Vec<usize>),
     /// Removes the fence around VIPs whose addresses are gone.
     RemoveFence(Vec<usize>),
-    /// Removes the whole fence for good; with a VIP if the reason is that no beacons leave its interface.
+    /// Removes the whole fence for good; with a VIP if the reason is that no beacons leave its
+    /// interface.
     UninstallFence(Option<usize>),
 
-    /// Announces VIPs, and reports [`VipReport::Announced`] for each. True marks the first announcement of a hold.
+    /// Announces VIPs, and reports [`VipReport::Announced`] for each. True marks the first
+    /// announcement of a hold.
     Announce(Vec<(usize, bool)>),
     /// Reads the packets of other machines, which become events.
     ReadAnswers,
@@ -203,7 +218,8 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// A guard that starts. It continues the inherited holds, and removes the addresses of all other VIPs.
+    /// A guard that starts. It continues the inherited holds, and removes the addresses of all
+    /// other VIPs.
     pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
             timing,
@@ -245,24 +261,37 @@ impl Guard {
         match event {
             Event::Orders(orders) => self.handle_orders(orders, now),
             Event::DaemonEnded => {
-                self.vips.iter_mut().for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
+                self.vips
+                    .iter_mut()
+                    .for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
                 let held = Step::Remove(self.all(|vip| vip.hold.is_some()), Reason::DaemonEnded);
                 let draining = self.all(|vip| vip.is_draining);
-                let reset =
-                    (!draining.is_empty()).then(|| Step::Act(Action::ResetConnections(draining.clone())));
-                self.steps
-                    .extend([held].into_iter().chain(reset).chain([Step::EndDraining(draining), Step::Exit]));
+                let reset = (!draining.is_empty())
+                    .then(|| Step::Act(Action::ResetConnections(draining.clone())));
+                self.steps.extend(
+                    [held]
+                        .into_iter()
+                        .chain(reset)
+                        .chain([Step::EndDraining(draining), Step::Exit]),
+                );
             }
             // A hold that has ended is neither renewed nor announced.
-            Event::Deadline => self.steps.extend([Step::EndOverdueHolds, Step::Renew, Step::Announce]),
+            Event::Deadline => {
+                self.steps
+                    .extend([Step::EndOverdueHolds, Step::Renew, Step::Announce])
+            }
             Event::Finished(refused) => self.refused = refused,
             Event::Renewed(refused) => {
                 // A hold whose lease is not renewed ends on its own.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
                 for vip in without(&vips, &refused) {
-                    let (hold, leased_until) =
-                        (self.vips[vip].hold.as_mut(), leased_at + self.timing.shortest_lease());
-                    if let Some(report) = hold.and_then(|hold| hold.lease_renewed(leased_until, now)) {
+                    let (hold, leased_until) = (
+                        self.vips[vip].hold.as_mut(),
+                        leased_at + self.timing.shortest_lease(),
+                    );
+                    if let Some(report) =
+                        hold.and_then(|hold| hold.lease_renewed(leased_until, now))
+                    {
                         self.report(vip, report);
                     }
                 }
@@ -276,13 +305,19 @@ impl Guard {
                 self.then([Step::EndDraining(draining)]);
             }
             Event::FenceChecked(vip, is_open) => {
-                if self.vips[vip].hold.as_mut().is_some_and(|hold| hold.is_blocked(is_open)) {
-                    // If it happens again, no beacons leave this node. That would be the same on each node.
-                    self.steps.push_back(if self.vips[vip].is_blocked_too_often(now) {
-                        Step::Act(Action::UninstallFence(Some(vip)))
-                    } else {
-                        Step::Remove(vec![vip], Reason::Abandoned)
-                    });
+                if self.vips[vip]
+                    .hold
+                    .as_mut()
+                    .is_some_and(|hold| hold.is_blocked(is_open))
+                {
+                    // If it happens again, no beacons leave this node. That would be the same on
+                    // each node.
+                    self.steps
+                        .push_back(if self.vips[vip].is_blocked_too_often(now) {
+                            Step::Act(Action::UninstallFence(Some(vip)))
+                        } else {
+                            Step::Remove(vec![vip], Reason::Abandoned)
+                        });
                 }
             }
             Event::WasDraining(vip) => self.vips[vip].left_at = Some(now),
@@ -293,7 +328,13 @@ impl Guard {
             }
             Event::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
             Event::Claimed(vip, mac) => {
-                self.report(vip, VipReport::Answered { mac, by_ip: self.vips[vip].is_answered_by_ip(now) });
+                self.report(
+                    vip,
+                    VipReport::Answered {
+                        mac,
+                        by_ip: self.vips[vip].is_answered_by_ip(now),
+                    },
+                );
             }
             Event::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
             Event::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
@@ -305,7 +346,8 @@ impl Guard {
         while self.actions.is_empty() {
             if now.since(*self.busy_since.get_or_insert(now)) >= GUARD_HEARTBEAT {
                 self.busy_since = Some(now);
-                self.actions.extend([Action::Report(Report::Waiting), Action::SendReports]);
+                self.actions
+                    .extend([Action::Report(Report::Waiting), Action::SendReports]);
             } else if let Some(step) = self.steps.pop_front() {
                 self.take_step(step, now);
             } else {
@@ -319,36 +361,58 @@ impl Guard {
     /// When [`Event::Deadline`] is due, if ever.
     pub fn next_deadline(&self) -> Option<Time> {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
-        let needs_renewal = self.renewal.is_none() && self.vips.iter().any(GuardedVip::needs_renewal);
+        let needs_renewal =
+            self.renewal.is_none() && self.vips.iter().any(GuardedVip::needs_renewal);
         let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
-        let routes = self.vips.iter().filter(|_| self.renewal.is_none()).filter_map(|vip| vip.routed_until);
-        deadlines.chain(routes).chain(needs_renewal.then_some(self.renewal_due)).min()
+        let routes = self
+            .vips
+            .iter()
+            .filter(|_| self.renewal.is_none())
+            .filter_map(|vip| vip.routed_until);
+        deadlines
+            .chain(routes)
+            .chain(needs_renewal.then_some(self.renewal_due))
+            .min()
     }
 
-    /// Renews holds at once. All releases are carried out together, and so are all new holds: otherwise one of them could end
-    /// while the guard is busy with the others.
+    /// Renews holds at once. All releases are carried out together, and so are all new holds:
+    /// otherwise one of them could end while the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
-        let (mut released, mut new, mut extended) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
+        let (mut released, mut new, mut extended) =
+            (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         let mut probed_since_read = ADDRESSES_PER_READ;
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
-            let Some(&at) = self.positions.get(&id) else { continue };
+            let Some(&at) = self.positions.get(&id) else {
+                continue;
+            };
             let vip = &mut self.vips[at];
             match order {
-                VipOrder::Hold { until, term, opens_fence } => {
+                VipOrder::Hold {
+                    until,
+                    term,
+                    opens_fence,
+                } => {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
                             if (opens_fence || hold.may_be_closed) && !extended.contains(&at) {
                                 extended.push(at);
                             }
-                            // After an old order the fence could close again before the next beacon.
+                            // After an old order the fence could close again before the next
+                            // beacon.
                             hold.may_be_closed &= until.since(now) < self.timing.hold() / 2;
                             hold.renew(until, term);
-                            self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
+                            self.actions
+                                .push_back(Action::Report(Report::Vip(id, hold.report())));
                         }
-                        // A renewal after the deadline has no effect. The guard is about to remove the addresses.
+                        // A renewal after the deadline has no effect. The guard is about to remove
+                        // the addresses.
                         Some(_) => {}
-                        None => new.push(NewHold { vip: at, until, term }),
+                        None => new.push(NewHold {
+                            vip: at,
+                            until,
+                            term,
+                        }),
                     }
                 }
                 VipOrder::Release { drain } => {
@@ -364,12 +428,14 @@ impl Guard {
                     }
                 }
                 VipOrder::Route { until } => {
-                    if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some() {
+                    if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some()
+                    {
                         self.renewal_due = now;
                     }
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
-                // `Probed` tells the daemon that it has got all replies that had arrived before its order.
+                // `Probed` tells the daemon that it has got all replies that had arrived before its
+                // order.
                 VipOrder::Probe(target, requested_at) => {
                     probed_since_read += vip.config.addresses.len();
                     if probed_since_read >= ADDRESSES_PER_READ {
@@ -380,9 +446,12 @@ impl Guard {
                 }
             }
         }
-        self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
-        self.steps.extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
-        self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
+        self.steps
+            .extend((!released.is_empty()).then_some(Step::Release(released)));
+        self.steps
+            .extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
+        self.steps
+            .extend((!new.is_empty()).then_some(Step::Start(new)));
     }
 
     fn take_step(&mut self, step: Step, now: Time) {
@@ -391,11 +460,19 @@ impl Guard {
             Step::Probe(vip, target, requested_at) => self.probe(vip, target, requested_at, now),
             Step::ReportProbed(vip, requested_at) => {
                 let competitors = self.vips[vip].take_competitors(now);
-                self.report(vip, VipReport::Probed { requested_at, competitors });
+                self.report(
+                    vip,
+                    VipReport::Probed {
+                        requested_at,
+                        competitors,
+                    },
+                );
             }
             Step::Announce => {
                 let vips = self.vips.iter_mut().enumerate();
-                let due = vips.filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?))).collect();
+                let due = vips
+                    .filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?)))
+                    .collect();
                 self.act_for(due, Action::Announce);
             }
             Step::Renew => self.renew(now),
@@ -413,7 +490,8 @@ impl Guard {
             Step::AddressesAdded { vips, drained } => self.finish_start(&vips, drained),
             Step::Confirm(vips) => {
                 for vip in self.held(&vips, now) {
-                    if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now)) {
+                    if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now))
+                    {
                         self.report(vip, report);
                     }
                 }
@@ -423,7 +501,11 @@ impl Guard {
                 for vip in vips {
                     self.report(
                         vip,
-                        if unusable.contains(&vip) { VipReport::Expired } else { VipReport::Refused },
+                        if unusable.contains(&vip) {
+                            VipReport::Expired
+                        } else {
+                            VipReport::Refused
+                        },
                     );
                 }
             }
@@ -442,7 +524,11 @@ impl Guard {
             }
             Step::RemovedFromLoopback => _ = self.take_lingering(now),
             Step::EndOverdueHolds => {
-                self.remove(self.all(|vip| vip.hold.is_some() && !vip.is_held(now)), Reason::Abandoned, now);
+                self.remove(
+                    self.all(|vip| vip.hold.is_some() && !vip.is_held(now)),
+                    Reason::Abandoned,
+                    now,
+                );
             }
             Step::Remove(vips, reason) => self.remove(vips, reason, now),
             Step::Removed(ended, reason) => self.finish_removal(ended, reason, now),
@@ -452,38 +538,63 @@ impl Guard {
 
     fn probe(&mut self, vip: usize, target: ProbeTarget, requested_at: Time, now: Time) {
         let count = self.vips[vip].config.addresses.len();
-        let ranges =
-            (0..count).step_by(ADDRESSES_PER_ACTION).map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
-        let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, target)));
-        // A packet loss that has just begun is not measured yet, and a late daemon answers no query. So each probe to one machine is
-        // repeated, but less often if the guard is busy with many VIPs.
+        let ranges = (0..count)
+            .step_by(ADDRESSES_PER_ACTION)
+            .map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
+        let probes = ranges
+            .clone()
+            .map(|range| Step::Act(Action::Probe(vip, range, target)));
+        // A packet loss that has just begun is not measured yet, and a late daemon answers no
+        // query. So each probe to one machine is repeated, but less often if the guard is busy with
+        // many VIPs.
         let repetitions = match target {
             ProbeTarget { mac: None, .. } => 0,
-            ProbeTarget { is_broadcast: true, .. } => REPETITIONS_OF_LAST_PROBES,
-            ProbeTarget { is_broadcast: false, .. } => 1,
+            ProbeTarget {
+                is_broadcast: true, ..
+            } => REPETITIONS_OF_LAST_PROBES,
+            ProbeTarget {
+                is_broadcast: false,
+                ..
+            } => 1,
         };
         let repeated = (0..repetitions.min(ADDRESSES_PER_ACTION / self.vips.len())).map(|_| {
-            Step::Act(Action::Probe(vip, 0..count.min(1), ProbeTarget { is_broadcast: false, ..target }))
+            Step::Act(Action::Probe(
+                vip,
+                0..count.min(1),
+                ProbeTarget {
+                    is_broadcast: false,
+                    ..target
+                },
+            ))
         });
-        self.then(probes.chain(repeated).chain([Step::ReportProbed(vip, requested_at)]));
+        self.then(
+            probes
+                .chain(repeated)
+                .chain([Step::ReportProbed(vip, requested_at)]),
+        );
         if self.vips[vip].take_ping(now) {
             self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
         }
     }
 
-    /// All leases are renewed together, so that they end at the same time. The kernel removes expired addresses in rounds about a
-    /// second apart, and an address that misses a round stays that much longer.
+    /// All leases are renewed together, so that they end at the same time. The kernel removes
+    /// expired addresses in rounds about a second apart, and an address that misses a round stays
+    /// that much longer.
     fn renew(&mut self, now: Time) {
         if self.renewal.is_some() {
             return;
         }
-        let ended_routes =
-            self.vips.iter_mut().filter_map(|vip| vip.routed_until.take_if(|until| now >= *until));
+        let ended_routes = self
+            .vips
+            .iter_mut()
+            .filter_map(|vip| vip.routed_until.take_if(|until| now >= *until));
         if ended_routes.count() == 0 && now < self.renewal_due {
             return;
         }
         self.renewal_due = now + LEASE_RENEWAL;
-        self.vips.iter_mut().for_each(|vip| vip.forget_past_moves(now));
+        self.vips
+            .iter_mut()
+            .for_each(|vip| vip.forget_past_moves(now));
         let vips = self.all(|vip| vip.is_held(now) || vip.is_draining);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
         self.actions.push_back(Action::Renew(vips));
@@ -499,7 +610,10 @@ impl Guard {
             Action::ReportInterfaces,
             Action::InstallFence,
         ];
-        let holds = [Step::Confirm(continued), Step::Remove(lost, Reason::NotInherited)];
+        let holds = [
+            Step::Confirm(continued),
+            Step::Remove(lost, Reason::NotInherited),
+        ];
         self.then(holds.into_iter().chain(start.map(Step::Act)));
     }
 
@@ -507,9 +621,11 @@ impl Guard {
         let mut vips = Vec::new();
         for NewHold { vip, until, term } in new {
             if self.vips[vip].ended_term == Some(term) {
-                // The daemon has sent this renewal before it read that the hold has ended. Another node may hold the VIP by now.
+                // The daemon has sent this renewal before it read that the hold has ended. Another
+                // node may hold the VIP by now.
                 if self.vips[vip].lingers_until.is_some() {
-                    self.steps.push_back(Step::Remove(vec![vip], Reason::Released));
+                    self.steps
+                        .push_back(Step::Remove(vec![vip], Reason::Released));
                 } else {
                     self.report(vip, VipReport::Released);
                 }
@@ -517,14 +633,20 @@ impl Guard {
                 self.report(vip, VipReport::Expired);
             } else if self.vips[vip]
                 .hold
-                .replace(Hold::new(until, term, now + self.timing.shortest_lease(), now))
+                .replace(Hold::new(
+                    until,
+                    term,
+                    now + self.timing.shortest_lease(),
+                    now,
+                ))
                 .is_none()
             {
                 vips.push(vip);
             }
         }
         if !vips.is_empty() {
-            // The fence comes first. It silences the VIP if the guard stalls in one of the next steps.
+            // The fence comes first. It silences the VIP if the guard stalls in one of the next
+            // steps.
             self.then([Step::OpenFence(vips.clone()), Step::FenceOpened(vips)]);
         }
     }
@@ -533,16 +655,26 @@ impl Guard {
         let drained = self.stop_draining(&vips);
         // The first packets of the old holder's connections come with those of new clients.
         self.actions.push_back(Action::UpdateMoveRules);
-        self.then([Step::AddAddresses(vips.clone()), Step::AddressesAdded { vips, drained }]);
+        self.then([
+            Step::AddAddresses(vips.clone()),
+            Step::AddressesAdded { vips, drained },
+        ]);
     }
 
     fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>) {
         let refused = std::mem::take(&mut self.refused);
         let added = without(vips, &refused);
         // Steps are planned from the last to the first.
-        self.then([Step::Remove(refused, Reason::Refused), Step::EndOverdueHolds]);
+        self.then([
+            Step::Remove(refused, Reason::Refused),
+            Step::EndOverdueHolds,
+        ]);
         self.remove_from_loopback(drained);
-        self.then([Step::Confirm(added), Step::Act(Action::SendReports), Step::Announce]);
+        self.then([
+            Step::Confirm(added),
+            Step::Act(Action::SendReports),
+            Step::Announce,
+        ]);
     }
 
     fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
@@ -571,14 +703,21 @@ impl Guard {
         ]);
     }
 
-    /// Makes VIPs ordinary ones, and returns those that were draining. Their addresses are still on the loopback interface.
+    /// Makes VIPs ordinary ones, and returns those that were draining. Their addresses are still on
+    /// the loopback interface.
     fn stop_draining(&mut self, vips: &[usize]) -> Vec<usize> {
-        vips.iter().copied().filter(|vip| std::mem::take(&mut self.vips[*vip].is_draining)).collect()
+        vips.iter()
+            .copied()
+            .filter(|vip| std::mem::take(&mut self.vips[*vip].is_draining))
+            .collect()
     }
 
     fn remove_from_loopback(&mut self, vips: Vec<usize>) {
         if !vips.is_empty() {
-            self.then([Step::Act(Action::RemoveFromLoopback(vips)), Step::RemovedFromLoopback]);
+            self.then([
+                Step::Act(Action::RemoveFromLoopback(vips)),
+                Step::RemovedFromLoopback,
+            ]);
             self.await_renewal();
         }
     }
@@ -594,15 +733,27 @@ impl Guard {
             let term = vip.hold.take().map(|hold| hold.term);
             vip.ended_term = term.or(vip.ended_term);
             ended.push((*at, term));
-            // The route to the subnet goes with the address. A draining VIP still needs it, and IPv6 VIPs share it.
-            if vip.config.subnets.iter().any(|(address, _)| vip.is_draining || address.is_ipv6()) {
+            // The route to the subnet goes with the address. A draining VIP still needs it, and
+            // IPv6 VIPs share it.
+            if vip
+                .config
+                .subnets
+                .iter()
+                .any(|(address, _)| vip.is_draining || address.is_ipv6())
+            {
                 self.renewal_due = now;
             }
         }
-        // The fence closes at once, even if other programs lock the kernel's network configuration. Draining VIPs need no fence:
-        // no other machine learns that this one has them.
-        self.act_for(without(&vips, &self.all(|vip| vip.is_draining)), Action::CloseFence);
-        self.then([Step::Act(Action::RemoveAddresses(vips)), Step::Removed(ended, reason)]);
+        // The fence closes at once, even if other programs lock the kernel's network configuration.
+        // Draining VIPs need no fence: no other machine learns that this one has them.
+        self.act_for(
+            without(&vips, &self.all(|vip| vip.is_draining)),
+            Action::CloseFence,
+        );
+        self.then([
+            Step::Act(Action::RemoveAddresses(vips)),
+            Step::Removed(ended, reason),
+        ]);
         self.await_renewal();
     }
 
@@ -613,24 +764,32 @@ impl Guard {
         }
     }
 
-    /// Returns the VIPs that the kernel has refused to remove. It can keep them until their leases end.
+    /// Returns the VIPs that the kernel has refused to remove. It can keep them until their leases
+    /// end.
     fn take_lingering(&mut self, now: Time) -> Vec<usize> {
-        self.refused
-            .iter()
-            .for_each(|vip| self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease()));
+        self.refused.iter().for_each(|vip| {
+            self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease())
+        });
         std::mem::take(&mut self.refused)
     }
 
-    /// Reports the VIPs that are gone. For the others there is no report and no resignation: no peer may take them over yet.
+    /// Reports the VIPs that are gone. For the others there is no report and no resignation: no
+    /// peer may take them over yet.
     fn finish_removal(&mut self, mut ended: Vec<(usize, Option<u32>)>, reason: Reason, now: Time) {
         let kept = self.take_lingering(now);
-        if ended.iter().any(|(vip, _)| self.vips[*vip].lingers_until.is_some()) {
+        if ended
+            .iter()
+            .any(|(vip, _)| self.vips[*vip].lingers_until.is_some())
+        {
             self.actions.push_back(Action::UpdateMoveRules);
         }
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
         // The loopback interface can still have an address from an earlier hold.
         let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_draining);
-        self.act_for(without(&without(&all, &kept), &lingering), Action::RemoveFence);
+        self.act_for(
+            without(&without(&all, &kept), &lingering),
+            Action::RemoveFence,
+        );
         let report = match reason {
             // The state of the interface usually shows why, and when to try again.
             Reason::Refused => {
@@ -644,30 +803,48 @@ impl Guard {
         let mut resignations = Vec::new();
         for (at, term) in ended {
             let vip = self.vips[at].config.id;
-            resignations.extend(term.map(|term| Resignation { id: 0, vip, term, successor: None }));
+            resignations.extend(term.map(|term| Resignation {
+                id: 0,
+                vip,
+                term,
+                successor: None,
+            }));
             self.report(at, report.clone());
         }
         if matches!(reason, Reason::Abandoned | Reason::DaemonEnded) {
             self.actions.push_back(Action::Resign(resignations.clone()));
         }
-        for pause in RESIGNATION_PAUSES.into_iter().filter(|_| reason == Reason::DaemonEnded) {
-            self.actions.extend([Action::Pause(pause), Action::Resign(resignations.clone())]);
+        for pause in RESIGNATION_PAUSES
+            .into_iter()
+            .filter(|_| reason == Reason::DaemonEnded)
+        {
+            self.actions
+                .extend([Action::Pause(pause), Action::Resign(resignations.clone())]);
         }
     }
 
-    /// Removes the fence unless it still silences an address, and the rules for draining when no more copies arrive.
+    /// Removes the fence unless it still silences an address, and the rules for draining when no
+    /// more copies arrive.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
             self.actions.push_back(Action::UninstallFence(None));
         }
-        let left_at = self.vips.iter_mut().filter_map(|vip| vip.left_at.take()).max();
-        self.actions.extend(left_at.map(|left_at| Action::Pause((left_at + LAST_COPIES).since(now))));
+        let left_at = self
+            .vips
+            .iter_mut()
+            .filter_map(|vip| vip.left_at.take())
+            .max();
+        self.actions
+            .extend(left_at.map(|left_at| Action::Pause((left_at + LAST_COPIES).since(now))));
         self.actions.extend([Action::UpdateMoveRules, Action::Exit]);
     }
 
     /// Plans steps before all that are planned already.
     fn then(&mut self, steps: impl IntoIterator<Item = Step, IntoIter: DoubleEndedIterator>) {
-        steps.into_iter().rev().for_each(|step| self.steps.push_front(step));
+        steps
+            .into_iter()
+            .rev()
+            .for_each(|step| self.steps.push_front(step));
     }
 
     /// Decides on an action for some VIPs, if there are any.
@@ -678,21 +855,32 @@ impl Guard {
     }
 
     fn report(&mut self, vip: usize, report: VipReport) {
-        self.actions.push_back(Action::Report(Report::Vip(self.vips[vip].config.id, report)));
+        self.actions.push_back(Action::Report(Report::Vip(
+            self.vips[vip].config.id,
+            report,
+        )));
     }
 
     fn all(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<usize> {
-        (0..self.vips.len()).filter(|vip| is_wanted(&self.vips[*vip])).collect()
+        (0..self.vips.len())
+            .filter(|vip| is_wanted(&self.vips[*vip]))
+            .collect()
     }
 
     /// Those of the VIPs whose holds have not ended.
     fn held(&self, vips: &[usize], now: Time) -> Vec<usize> {
-        vips.iter().copied().filter(|vip| self.vips[*vip].is_held(now)).collect()
+        vips.iter()
+            .copied()
+            .filter(|vip| self.vips[*vip].is_held(now))
+            .collect()
     }
 }
 
 fn without(vips: &[usize], others: &[usize]) -> Vec<usize> {
-    vips.iter().copied().filter(|vip| !others.contains(vip)).collect()
+    vips.iter()
+        .copied()
+        .filter(|vip| !others.contains(vip))
+        .collect()
 }
 
 #[cfg(test)]
@@ -710,13 +898,24 @@ mod tests {
             is_routed: false,
             inherited: Inherited::default(),
         };
-        let mut guard = Guard::new((0..500).map(vip).collect(), crate::timing::SLOWEST, Time::ZERO);
+        let mut guard = Guard::new(
+            (0..500).map(vip).collect(),
+            crate::timing::SLOWEST,
+            Time::ZERO,
+        );
         let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));
         guard.handle(Event::Orders(probes.collect()), Time::ZERO);
         let actions: Vec<Action> = std::iter::from_fn(|| guard.next_action(Time::ZERO)).collect();
-        let count =
-            |actions: &[Action]| actions.iter().filter(|one| matches!(one, Action::Probe(..))).count();
-        let between_reads: Vec<usize> = actions.split(|one| *one == Action::ReadAnswers).map(count).collect();
+        let count = |actions: &[Action]| {
+            actions
+                .iter()
+                .filter(|one| matches!(one, Action::Probe(..)))
+                .count()
+        };
+        let between_reads: Vec<usize> = actions
+            .split(|one| *one == Action::ReadAnswers)
+            .map(count)
+            .collect();
         assert_eq!((between_reads[0], between_reads.iter().sum()), (0, 500));
         assert_eq!(between_reads.iter().max(), Some(&7));
     }

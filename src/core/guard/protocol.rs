@@ -14,13 +14,15 @@ pub struct GuardVip {
     pub id: VipId,
     /// All addresses of the VIP. They are added and removed together.
     pub addresses: Vec<IpAddr>,
-    /// Those of the addresses whose subnet is configured, with the prefix length. The holder needs a route there.
+    /// Those of the addresses whose subnet is configured, with the prefix length. The holder needs
+    /// a route there.
     pub subnets: Vec<(IpAddr, u8)>,
     /// The addresses are this node's own.
     pub is_owner: bool,
     /// The name of the interface that gets the addresses.
     pub interface: String,
-    /// A routing daemon announces the addresses of that interface, which is the tunnel between the nodes.
+    /// A routing daemon announces the addresses of that interface, which is the tunnel between the
+    /// nodes.
     pub is_routed: bool,
     /// What this guard continues after a lost one. It removes all other addresses at its start.
     pub inherited: Inherited,
@@ -44,7 +46,8 @@ pub struct Inherited {
 pub struct InheritedHold {
     /// The deadline of the hold.
     pub until: Time,
-    /// When the fence of the guard before closes. The deadline is later if it includes the time for a guard's start.
+    /// When the fence of the guard before closes. The deadline is later if it includes the time for
+    /// a guard's start.
     pub fence_closes_at: Time,
     /// The term of the election that the hold belongs to.
     pub term: u32,
@@ -63,26 +66,28 @@ pub enum VipOrder {
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
-    /// Pass the packets of connections that this node doesn't have along this ring. There is no answer.
+    /// Pass the packets of connections that this node doesn't have along this ring. There is no
+    /// answer.
     SetRing(Ring),
     /// Announce the route to a draining VIP until this time, or not any more. There is no answer.
     Route { until: Option<Time> },
-    /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just begun starts again.
+    /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just
+    /// begun starts again.
     Announce { restart: bool },
-    /// Send an ARP or ND probe for each address. The guard answers `Probed`, after it has reported all replies so far.
-    /// The answer repeats the time of the request.
+    /// Send an ARP or ND probe for each address. The guard answers `Probed`, after it has reported
+    /// all replies so far. The answer repeats the time of the request.
     Probe(ProbeTarget, Time),
 }
 
-/// Which of a VIP's TCP connections on this node get a reset. Each variant includes those before it. The daemon ends the proxy's
-/// connections itself.
+/// Which of a VIP's TCP connections on this node get a reset. Each variant includes those before
+/// it. The daemon ends the proxy's connections itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Reset {
     /// No connection.
     #[default]
     Nothing,
-    /// Those of clients on this node whose server is on another node. They would hang: the kernel drops packets from the network whose
-    /// source is one of its own addresses.
+    /// Those of clients on this node whose server is on another node. They would hang: the kernel
+    /// drops packets from the network whose source is one of its own addresses.
     Stranded,
     /// Those of local programs.
     All,
@@ -99,7 +104,10 @@ pub struct ProbeTarget {
 
 impl ProbeTarget {
     /// One broadcast.
-    pub const ALL: Self = Self { mac: None, is_broadcast: true };
+    pub const ALL: Self = Self {
+        mac: None,
+        is_broadcast: true,
+    };
 }
 
 /// A message from the guard.
@@ -154,7 +162,8 @@ pub enum Report {
     },
 }
 
-/// A part of the configuration that the guard puts into the kernel, and without which a node still holds its VIPs.
+/// A part of the configuration that the guard puts into the kernel, and without which a node still
+/// holds its VIPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Part {
     /// `vip.routes`
@@ -192,7 +201,8 @@ pub enum VipReport {
     },
     /// The addresses are removed, as ordered.
     Released,
-    /// The VIP should have drained, but the kernel does not allow it. Its open connections have ended.
+    /// The VIP should have drained, but the kernel does not allow it. Its open connections have
+    /// ended.
     NotDraining,
     /// The addresses are removed, because the hold was not renewed in time.
     Expired,
@@ -211,17 +221,21 @@ pub enum VipReport {
     Answered {
         /// The machine's link-layer address.
         mac: Mac,
-        /// The address has answered an ICMP echo request within the last half second, as a machine that really uses it.
+        /// The address has answered an ICMP echo request within the last half second, as a machine
+        /// that really uses it.
         by_ip: bool,
     },
-    /// Whether the VIP's interface reaches other machines: as soon as it is known, and after each change.
+    /// Whether the VIP's interface reaches other machines: as soon as it is known, and after each
+    /// change.
     Neighbour {
         /// A machine that answers and is no node of the cluster. `None` if there is none.
         address: Option<IpAddr>,
     },
-    /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has one. `None` if it has none.
+    /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has
+    /// one. `None` if it has none.
     Gateway(Option<bool>),
-    /// Whether the packets that the holder spreads arrive on this node: as soon as it is known, and after each change.
+    /// Whether the packets that the holder spreads arrive on this node: as soon as it is known, and
+    /// after each change.
     Reached(bool),
     /// How many connections local programs have at the VIP's addresses.
     Connections(u64),

@@ -4,15 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::Mac;
 
-/// The number of buckets into which the holder sorts connections. It is prime, and gives each of 64 nodes seven or eight.
+/// The number of buckets into which the holder sorts connections. It is prime, and gives each of 64
+/// nodes seven or eight.
 const BUCKETS: usize = 509;
 
-/// This node's place in the ring of nodes that have connections of a VIP. The default is for a node that is alone, or outside.
+/// This node's place in the ring of nodes that have connections of a VIP. The default is for a node
+/// that is alone, or outside.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
     /// The node that gets the packets of connections that this one doesn't have.
     pub next: Option<Mac>,
-    /// The steps of a full circle, which is the number of nodes: 2 to [`MAX_STEPS`](Self::MAX_STEPS).
+    /// The steps of a full circle, which is the number of nodes: 2 to
+    /// [`MAX_STEPS`](Self::MAX_STEPS).
     pub steps: u8,
     /// A packet that has made a full circle is dropped, because it may have missed its node.
     pub is_in_doubt: bool,
@@ -35,11 +38,13 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// The node of each bucket; empty without nodes. The shares differ by one bucket at most, and when a node comes or goes, few
-    /// buckets of the others move (Eisenbud and others: Maglev, NSDI 2016, section 3.4).
+    /// The node of each bucket; empty without nodes. The shares differ by one bucket at most, and
+    /// when a node comes or goes, few buckets of the others move (Eisenbud and others: Maglev, NSDI
+    /// 2016, section 3.4).
     pub fn buckets(&self) -> Vec<Mac> {
         let mut buckets = vec![None; BUCKETS];
-        // Each node walks through all buckets in an order of its own, and takes the next free one in its turn.
+        // Each node walks through all buckets in an order of its own, and takes the next free one
+        // in its turn.
         let mut walks: Vec<_> = self.nodes.iter().map(|mac| (*mac, walk(*mac))).collect();
         for turn in (0..walks.len()).cycle().take(BUCKETS) {
             let (mac, walk) = &mut walks[turn];
@@ -53,10 +58,16 @@ impl Shares {
 
 /// All buckets, in an order that depends only on the node.
 fn walk(Mac(mac): Mac) -> impl Iterator<Item = usize> {
-    let mix =
-        |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+    let mix = |hash: u64, byte: &u8| {
+        (hash ^ u64::from(*byte))
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(29)
+    };
     let hash = mac.iter().fold(0, mix);
-    let (first, step) = (hash as u32 as usize % BUCKETS, (hash >> 32) as usize % (BUCKETS - 1) + 1);
+    let (first, step) = (
+        hash as u32 as usize % BUCKETS,
+        (hash >> 32) as usize % (BUCKETS - 1) + 1,
+    );
     (0..BUCKETS).map(move |number| (first + number * step) % BUCKETS)
 }
 
@@ -65,7 +76,11 @@ mod tests {
     use super::*;
 
     fn buckets(nodes: u8) -> Vec<Mac> {
-        Shares { nodes: (0..nodes).map(|n| Mac([2, 0, 0, 0, 0, n])).collect(), ..Shares::default() }.buckets()
+        Shares {
+            nodes: (0..nodes).map(|n| Mac([2, 0, 0, 0, 0, n])).collect(),
+            ..Shares::default()
+        }
+        .buckets()
     }
 
     #[test]
@@ -77,7 +92,10 @@ mod tests {
             assert_eq!(all.len(), BUCKETS);
             for node in 0..nodes {
                 let share = all.iter().filter(|mac| mac.0[5] == node).count();
-                assert!((least..=least + 1).contains(&share), "{share} for one of {nodes}");
+                assert!(
+                    (least..=least + 1).contains(&share),
+                    "{share} for one of {nodes}"
+                );
             }
         }
     }
@@ -86,7 +104,9 @@ mod tests {
     fn a_new_node_moves_few_buckets_between_the_others() {
         for nodes in 1..Ring::MAX_STEPS {
             let both = buckets(nodes).into_iter().zip(buckets(nodes + 1));
-            let moved = both.filter(|(before, after)| before != after && after.0[5] != nodes).count();
+            let moved = both
+                .filter(|(before, after)| before != after && after.0[5] != nodes)
+                .count();
             assert!(moved < BUCKETS / 8, "{moved} buckets with {nodes} nodes");
         }
     }

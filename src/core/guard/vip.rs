@@ -18,18 +18,20 @@ const PING_VALIDITY: Duration = Duration::from_millis(500);
 
 /// Other machines' probes count for this long.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
-/// How many of these machines the guard remembers for each VIP. The ones with the lowest link-layer addresses matter.
+/// How many of these machines the guard remembers for each VIP. The ones with the lowest link-layer
+/// addresses matter.
 const MAX_COMPETITORS: usize = 16;
 
-/// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each lease renewal. A single
-/// closed fence is normal shortly before the end of a hold whose grants run out.
+/// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each
+/// lease renewal. A single closed fence is normal shortly before the end of a hold whose grants run
+/// out.
 const CLOSED_CHECKS: u32 = 2;
 /// The fence does harm if it blocks a held VIP this often within this time.
 const MAX_BLOCKS: usize = 2;
 const BLOCK_PERIOD: Duration = Duration::from_secs(30);
 
-/// When a VIP is announced, counted from the takeover. Later announcements replace lost ones, and correct neighbours that
-/// have received an old reply.
+/// When a VIP is announced, counted from the takeover. Later announcements replace lost ones, and
+/// correct neighbours that have received an old reply.
 const ANNOUNCEMENTS: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -51,9 +53,11 @@ pub struct GuardedVip {
     pub(super) hold: Option<Hold>,
     /// The term of the last hold that has ended.
     pub(super) ended_term: Option<u32>,
-    /// This node has connections of the VIP without holding it: the kernel has the addresses on the loopback interface.
+    /// This node has connections of the VIP without holding it: the kernel has the addresses on the
+    /// loopback interface.
     pub is_draining: bool,
-    /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
+    /// When this node released the VIP or ended its draining, as long as packets for it can still
+    /// arrive.
     pub(super) left_at: Option<Time>,
     /// Until when the kernel can keep addresses that it has refused to remove.
     pub(super) lingers_until: Option<Time>,
@@ -73,7 +77,12 @@ pub struct GuardedVip {
 
 impl GuardedVip {
     pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
-        let Inherited { hold, is_draining, ring, routed_until } = config.inherited;
+        let Inherited {
+            hold,
+            is_draining,
+            ring,
+            routed_until,
+        } = config.inherited;
         Self {
             hold: hold.map(|hold| Hold::inherit(hold, leased_until, now)),
             ended_term: None,
@@ -102,7 +111,8 @@ impl GuardedVip {
 
     /// Whether the kernel has the addresses, but must not answer ARP requests for them.
     pub fn is_hidden(&self) -> bool {
-        self.is_draining || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
+        self.is_draining
+            || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
     }
 
     /// Whether the VIP drains, here or on other nodes, or has just left this node.
@@ -112,15 +122,21 @@ impl GuardedVip {
 
     /// The ring, as long as the kernel has the addresses.
     pub fn ring(&self) -> Ring {
-        if self.hold.is_some() || self.is_draining { self.ring } else { Ring::default() }
+        if self.hold.is_some() || self.is_draining {
+            self.ring
+        } else {
+            Ring::default()
+        }
     }
 
-    /// Whether the VIP's interface has the addresses without a hold, so that the route stays announced.
+    /// Whether the VIP's interface has the addresses without a hold, so that the route stays
+    /// announced.
     pub fn is_routed_without_hold(&self) -> bool {
         self.is_draining && self.routed_until.is_some()
     }
 
-    /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no fence.
+    /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no
+    /// fence.
     pub fn fence_open_for(&self, now: Time) -> Option<Duration> {
         let hold = self.hold.as_ref()?;
         // After its end, the kernel still has the addresses, and another node may have them too.
@@ -133,22 +149,31 @@ impl GuardedVip {
 
     /// Whether the kernel has leases or rules for the VIP.
     pub(super) fn needs_renewal(&self) -> bool {
-        self.hold.is_some() || self.is_draining || self.left_at.is_some() || self.lingers_until.is_some()
+        self.hold.is_some()
+            || self.is_draining
+            || self.left_at.is_some()
+            || self.lingers_until.is_some()
     }
 
     pub(super) fn forget_past_moves(&mut self, now: Time) {
-        self.left_at.take_if(|left_at| now.since(*left_at) >= LATE_PACKETS);
+        self.left_at
+            .take_if(|left_at| now.since(*left_at) >= LATE_PACKETS);
         self.lingers_until.take_if(|until| now >= *until);
     }
 
     /// See [`Announcements::repeat`].
     pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
-        self.hold.iter_mut().for_each(|hold| hold.announcements.repeat(restart, now));
+        self.hold
+            .iter_mut()
+            .for_each(|hold| hold.announcements.repeat(restart, now));
     }
 
     /// `Some` if an announcement is due: true for the first one of the hold.
     pub(super) fn take_announcement(&mut self, now: Time) -> Option<bool> {
-        let hold = self.hold.as_mut().filter(|hold| now < hold.until && now >= hold.announcements.next_at)?;
+        let hold = self
+            .hold
+            .as_mut()
+            .filter(|hold| now < hold.until && now >= hold.announcements.next_at)?;
         Some(hold.announcements.sent(now))
     }
 
@@ -170,8 +195,8 @@ impl GuardedVip {
 
     /// See [`VipReport::Answered`].
     pub(super) fn is_answered_by_ip(&self, now: Time) -> bool {
-        // While the VIP drains here, the kernel drops ICMP replies from it: their sender seems to be this machine. The daemon
-        // ends a draining that delays a takeover for long (R16).
+        // While the VIP drains here, the kernel drops ICMP replies from it: their sender seems to
+        // be this machine. The daemon ends a draining that delays a takeover for long (R16).
         self.is_draining || is_within(self.ping_answered_at, PING_VALIDITY, now)
     }
 
@@ -186,10 +211,13 @@ impl GuardedVip {
     /// Returns the machines that have just probed the VIP, and forgets them.
     pub(super) fn take_competitors(&mut self, now: Time) -> Vec<Mac> {
         let all = std::mem::take(&mut self.competitors).into_iter();
-        all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY).map(|(mac, _)| mac).collect()
+        all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY)
+            .map(|(mac, _)| mac)
+            .collect()
     }
 
-    /// Counts that the fence blocks the VIP although its hold is renewed. True if that happens too often.
+    /// Counts that the fence blocks the VIP although its hold is renewed. True if that happens too
+    /// often.
     pub(super) fn is_blocked_too_often(&mut self, now: Time) -> bool {
         count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
@@ -212,11 +240,13 @@ pub fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize
 pub(super) struct Hold {
     /// The deadline: the guard removes the addresses then, unless the daemon renews the hold.
     until: Time,
-    /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short for it.
+    /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short
+    /// for it.
     ordered_until: Time,
     /// The fence closes a little after the last ordered end, as it does with beacons.
     fence_closes_at: Time,
-    /// The hold is inherited, and its fence can have closed while this guard started. Beacons don't open it again.
+    /// The hold is inherited, and its fence can have closed while this guard started. Beacons don't
+    /// open it again.
     pub(super) may_be_closed: bool,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
@@ -244,11 +274,16 @@ impl Hold {
         }
     }
 
-    /// The daemon may have stalled since it started this guard. So only a renewal opens the fence for longer than it was open.
+    /// The daemon may have stalled since it started this guard. So only a renewal opens the fence
+    /// for longer than it was open.
     fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
         let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
-        Self { fence_closes_at, may_be_closed: fence_closes_at < inherited.until, ..hold }
+        Self {
+            fence_closes_at,
+            may_be_closed: fence_closes_at < inherited.until,
+            ..hold
+        }
     }
 
     /// The kernel has added the addresses.
@@ -270,10 +305,14 @@ impl Hold {
     }
 
     pub(super) fn report(&self) -> VipReport {
-        VipReport::Held { until: self.until, term: self.term }
+        VipReport::Held {
+            until: self.until,
+            term: self.term,
+        }
     }
 
-    /// The kernel has renewed the lease. Returns a report if the old lease had shortened the hold, as it does after a stall.
+    /// The kernel has renewed the lease. Returns a report if the old lease had shortened the hold,
+    /// as it does after a stall.
     pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
         self.leased_until = self.leased_until.max(leased_until);
         (now < self.until && self.until < self.ordered_until).then(|| {
@@ -284,7 +323,11 @@ impl Hold {
 
     /// Takes the result of a check of the fence. True if the fence blocks the VIP.
     pub(super) fn is_blocked(&mut self, fence_is_open: bool) -> bool {
-        self.closed_checks = if fence_is_open { 0 } else { self.closed_checks + 1 };
+        self.closed_checks = if fence_is_open {
+            0
+        } else {
+            self.closed_checks + 1
+        };
         self.closed_checks >= CLOSED_CHECKS
     }
 }
@@ -302,16 +345,24 @@ pub(super) struct Announcements {
 impl Announcements {
     /// The schedule after a takeover.
     pub(super) fn start(now: Time) -> Self {
-        Self { series_started: now, sent_in_series: 0, next_at: now, is_first: true }
+        Self {
+            series_started: now,
+            sent_in_series: 0,
+            next_at: now,
+            is_first: true,
+        }
     }
 
     /// Starts the series again, because neighbours may have lost or changed their entries.
     ///
-    /// A series that has just started continues, unless `restart` is set. Otherwise two holders that react to each other's
-    /// announcements would announce without end.
+    /// A series that has just started continues, unless `restart` is set. Otherwise two holders
+    /// that react to each other's announcements would announce without end.
     pub(super) fn repeat(&mut self, restart: bool, now: Time) {
         if restart || now.since(self.series_started) >= SERIES_INTERVAL {
-            *self = Self { is_first: self.is_first, ..Self::start(now) };
+            *self = Self {
+                is_first: self.is_first,
+                ..Self::start(now)
+            };
         }
     }
 
@@ -319,7 +370,8 @@ impl Announcements {
         self.next_at
     }
 
-    /// Schedules the next announcement after one was sent. True if that was the first since the takeover.
+    /// Schedules the next announcement after one was sent. True if that was the first since the
+    /// takeover.
     pub(super) fn sent(&mut self, now: Time) -> bool {
         self.sent_in_series += 1;
         self.next_at = match ANNOUNCEMENTS.get(self.sent_in_series) {
@@ -338,8 +390,15 @@ mod tests {
 
     fn vip() -> GuardedVip {
         let (addresses, subnets, is_owner, interface, is_routed, inherited) = Default::default();
-        let config =
-            GuardVip { id: crate::VipId(1), addresses, subnets, is_owner, interface, is_routed, inherited };
+        let config = GuardVip {
+            id: crate::VipId(1),
+            addresses,
+            subnets,
+            is_owner,
+            interface,
+            is_routed,
+            inherited,
+        };
         GuardedVip::new(config, after(1900), START)
     }
 
@@ -351,16 +410,33 @@ mod tests {
     fn a_renewal_moves_the_deadline_forward_up_to_the_end_of_the_lease() {
         let mut hold = Hold::new(after(300), 1, after(1900), START);
         hold.renew(after(400), 2);
-        assert_eq!(hold.report(), VipReport::Held { until: after(400), term: 2 });
+        assert_eq!(
+            hold.report(),
+            VipReport::Held {
+                until: after(400),
+                term: 2
+            }
+        );
         hold.renew(after(350), 2);
-        assert_eq!(hold.until(), after(400), "an earlier deadline changes nothing");
+        assert_eq!(
+            hold.until(),
+            after(400),
+            "an earlier deadline changes nothing"
+        );
         hold.renew(after(10_000), 2);
         assert_eq!(hold.until(), after(1900));
         assert_eq!(
             hold.lease_renewed(after(2400), after(500)),
-            Some(VipReport::Held { until: after(2400), term: 2 })
+            Some(VipReport::Held {
+                until: after(2400),
+                term: 2
+            })
         );
-        assert_eq!(hold.lease_renewed(after(4300), after(2400)), None, "a hold that has ended stays so");
+        assert_eq!(
+            hold.lease_renewed(after(4300), after(2400)),
+            None,
+            "a hold that has ended stays so"
+        );
     }
 
     #[test]
@@ -379,7 +455,9 @@ mod tests {
         vip.record_competitor(Mac([2; 6]), after(50));
         assert_eq!(vip.take_competitors(after(100)), [Mac([2; 6])]);
         assert!(vip.take_competitors(after(100)).is_empty());
-        (0..=255).rev().for_each(|number| vip.record_competitor(Mac([number; 6]), after(200)));
+        (0..=255)
+            .rev()
+            .for_each(|number| vip.record_competitor(Mac([number; 6]), after(200)));
         assert_eq!(
             vip.take_competitors(after(200)),
             [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15].map(|n| Mac([n; 6]))
@@ -393,7 +471,11 @@ mod tests {
         for _ in 0..8 {
             let at = announcements.next_at();
             times.push(at.since(START).as_millis());
-            assert_eq!(announcements.sent(at), times.len() == 1, "only one is the first");
+            assert_eq!(
+                announcements.sent(at),
+                times.len() == 1,
+                "only one is the first"
+            );
         }
         assert_eq!(times, [0, 10, 100, 1000, 5000, 65_000, 125_000, 185_000]);
     }
@@ -403,10 +485,17 @@ mod tests {
         let mut announcements = Announcements::start(START);
         announcements.sent(START);
         announcements.repeat(false, after(5));
-        assert_eq!(announcements.next_at(), after(10), "the current series continues");
+        assert_eq!(
+            announcements.next_at(),
+            after(10),
+            "the current series continues"
+        );
         announcements.repeat(false, after(1000));
         assert_eq!(announcements.next_at(), after(1000));
-        assert!(!announcements.sent(after(1000)), "this is not the first since the takeover");
+        assert!(
+            !announcements.sent(after(1000)),
+            "this is not the first since the takeover"
+        );
     }
 
     #[test]

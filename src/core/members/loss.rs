@@ -1,7 +1,8 @@
 //! Packet loss between two nodes.
 //!
-//! Members number the advertisements that they broadcast. A number that never arrives is a loss. Silence is not: the
-//! member may be dead, and the higher the assumed loss, the later its death would be detected.
+//! Members number the advertisements that they broadcast. A number that never arrives is a loss.
+//! Silence is not: the member may be dead, and the higher the assumed loss, the later its death
+//! would be detected.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,10 +38,18 @@ impl Losses {
         }
         let ahead = number - self.latest;
         if self.count == 0 || ahead > OUTAGE {
-            *self = Self { latest: number, arrived: 1, count: 1 };
+            *self = Self {
+                latest: number,
+                arrived: 1,
+                count: 1,
+            };
         } else {
             let count = (self.count + ahead as u32).min(LONG_WINDOW);
-            *self = Self { latest: number, arrived: self.arrived << ahead | 1, count };
+            *self = Self {
+                latest: number,
+                arrived: self.arrived << ahead | 1,
+                count,
+            };
         }
     }
 
@@ -58,7 +67,8 @@ impl Losses {
         if self.is_measured() {
             self.lost(SHORT_WINDOW) * 1000 / SHORT_WINDOW
         } else {
-            // A few broadcasts that have arrived don't prove that all do. This is the rate to expect (rule of succession).
+            // A few broadcasts that have arrived don't prove that all do. This is the rate to
+            // expect (rule of succession).
             (self.lost(self.count) + 1) * 1000 / (self.count + 2)
         }
         .max(self.lost(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
@@ -67,7 +77,11 @@ impl Losses {
     /// How many of the latest broadcasts were lost.
     fn lost(&self, latest: u32) -> u32 {
         let count = self.count.min(latest);
-        let mask = if count == LONG_WINDOW { u128::MAX } else { (1 << count) - 1 };
+        let mask = if count == LONG_WINDOW {
+            u128::MAX
+        } else {
+            (1 << count) - 1
+        };
         count - (self.arrived & mask).count_ones()
     }
 }
@@ -97,7 +111,13 @@ mod tests {
 
     #[test]
     fn late_and_repeated_broadcasts_are_not_lost() {
-        let reordered = (1..=200).flat_map(|n| if n % 2 == 0 { [n, n - 1] } else { [n.max(2) - 1; 2] });
+        let reordered = (1..=200).flat_map(|n| {
+            if n % 2 == 0 {
+                [n, n - 1]
+            } else {
+                [n.max(2) - 1; 2]
+            }
+        });
         assert_eq!(measured_loss(reordered), 0);
     }
 
@@ -108,7 +128,10 @@ mod tests {
 
     #[test]
     fn a_few_broadcasts_that_have_arrived_do_not_prove_that_all_do() {
-        assert_eq!([1, 8, 15, 16].map(|count| measured_loss(1..=count)), [333, 100, 58, 0]);
+        assert_eq!(
+            [1, 8, 15, 16].map(|count| measured_loss(1..=count)),
+            [333, 100, 58, 0]
+        );
         assert_eq!(measured_loss([1, 3, 4].into_iter()), 333);
     }
 }

@@ -1,7 +1,7 @@
 //! The other nodes of the cluster, as their advertisements show them.
 //!
-//! The state of a member follows from the time since its last advertisement, in units of the interval that it
-//! advertises:
+//! The state of a member follows from the time since its last advertisement, in units of the
+//! interval that it advertises:
 //!
 //! ```text
 //!             1.5 intervals             hang_timeout           10 minutes
@@ -11,11 +11,12 @@
 //!    any state -- it advertises that it is leaving ---> Left ----> removed after 1 minute
 //! ```
 //!
-//! A member is dead after four intervals at the earliest. An election waits no longer than that for it, even with a long `hang_timeout`: only
-//! a [responsive](Member::is_responsive) member has a slot.
+//! A member is dead after four intervals at the earliest. An election waits no longer than that for
+//! it, even with a long `hang_timeout`: only a [responsive](Member::is_responsive) member has a
+//! slot.
 //!
-//! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead, hangs or can't reach the
-//! network.
+//! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead,
+//! hangs or can't reach the network.
 
 mod loss;
 mod state;
@@ -40,7 +41,8 @@ use super::transition::{Verdict, VipState};
 const SUSPECT_HALF_INTERVALS: u32 = 3;
 /// A member is not responsive after this many intervals of silence.
 const RESPONSIVE_INTERVALS: u32 = 4;
-/// A member that was silent for this many intervals is treated as returning: it may not know yet that it was replaced.
+/// A member that was silent for this many intervals is treated as returning: it may not know yet
+/// that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
@@ -56,9 +58,11 @@ pub type Advertising<'a> = (MemberId, &'a Member, &'a VipAdvertisement);
 /// All other nodes from which this node has received an advertisement.
 #[derive(Debug, Clone, Default)]
 pub struct Members {
-    /// Sorted by id. Every input leads to several passes, which are much faster over a list than over a map.
+    /// Sorted by id. Every input leads to several passes, which are much faster over a list than
+    /// over a map.
     list: Vec<(MemberId, Member)>,
-    /// What every decision asks about each VIP. With it, a node at rest does no work per VIP and member.
+    /// What every decision asks about each VIP. With it, a node at rest does no work per VIP and
+    /// member.
     summaries: BTreeMap<VipId, VipSummary>,
     revision: u64,
 }
@@ -90,7 +94,8 @@ struct VipSummary {
 impl VipSummary {
     fn add(&mut self, position: usize, vip: &VipAdvertisement) {
         self.highest_term = self.highest_term.max(vip.term);
-        self.active.extend((vip.state == VipState::Active).then_some(position));
+        self.active
+            .extend((vip.state == VipState::Active).then_some(position));
         self.has_ring |= vip.in_ring;
         self.has_neighbour |= vip.neighbour.is_some();
         self.has_working_path |= vip.path == Verdict::Up;
@@ -112,16 +117,19 @@ pub struct Member {
     advertisement: Advertisement,
     advertised_at: Time,
     losses: Losses,
-    /// The nodes that this advertisement lists as recently received, and that were no members when it arrived. That includes this node.
+    /// The nodes that this advertisement lists as recently received, and that were no members when
+    /// it arrived. That includes this node.
     unseen_nodes: Vec<MemberId>,
-    /// The highest term that the member has resigned from, by VIP. An older advertisement may still claim that term.
+    /// The highest term that the member has resigned from, by VIP. An older advertisement may still
+    /// claim that term.
     resigned: BTreeMap<VipId, u32>,
     /// The member's guard has resigned in its name since the last advertisement.
     confirmed_dead: bool,
 }
 
 impl Members {
-    /// Stores an advertisement, and returns what is new in it. `None` if a newer one was stored before.
+    /// Stores an advertisement, and returns what is new in it. `None` if a newer one was stored
+    /// before.
     pub(super) fn record_advertisement(
         &mut self,
         id: MemberId,
@@ -130,30 +138,42 @@ impl Members {
         mut advertisement: Advertisement,
         now: Time,
     ) -> Option<News> {
-        let mut known = self.get_mut(id).filter(|member| member.incarnation == incarnation);
-        let mut losses = known.as_ref().map_or_else(Losses::default, |member| member.losses);
+        let mut known = self
+            .get_mut(id)
+            .filter(|member| member.incarnation == incarnation);
+        let mut losses = known
+            .as_ref()
+            .map_or_else(Losses::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
             losses.record(number);
         }
         if let Some(member) = &mut known
             && advertisement.sequence <= member.advertisement.sequence
         {
-            // A beacon repeats the latest advertisement. An older one can be a recording, which says nothing about now.
+            // A beacon repeats the latest advertisement. An older one can be a recording, which
+            // says nothing about now.
             if advertisement.sequence == member.advertisement.sequence {
                 member.record_arrival(now);
             }
             member.losses = losses;
             return None;
         }
-        let resigned = known.map(|member| std::mem::take(&mut member.resigned)).unwrap_or_default();
+        let resigned = known
+            .map(|member| std::mem::take(&mut member.resigned))
+            .unwrap_or_default();
         for vip in &mut advertisement.vips {
             // The advertisement left before the resignation and arrived after it.
-            if vip.state == VipState::Active && resigned.get(&vip.vip).is_some_and(|term| vip.term <= *term) {
+            if vip.state == VipState::Active
+                && resigned.get(&vip.vip).is_some_and(|term| vip.term <= *term)
+            {
                 vip.state = VipState::Backup;
             }
-            // A restarted node sends none until its guard has started. Meanwhile its kernel can still have the VIP.
+            // A restarted node sends none until its guard has started. Meanwhile its kernel can
+            // still have the VIP.
             if vip.mac == Mac::default() {
-                vip.mac = self.advertised(id, vip.vip).map_or(vip.mac, |before| before.mac);
+                vip.mac = self
+                    .advertised(id, vip.vip)
+                    .map_or(vip.mac, |before| before.mac);
             }
         }
         // `Member::advertised` searches them often.
@@ -162,7 +182,10 @@ impl Members {
             .last_seen
             .iter()
             .filter(|seen| seen.age < advertisement.interval * RESPONSIVE_INTERVALS);
-        let unseen_nodes = recent.map(|seen| seen.member).filter(|id| self.get(*id).is_none()).collect();
+        let unseen_nodes = recent
+            .map(|seen| seen.member)
+            .filter(|id| self.get(*id).is_none())
+            .collect();
         let mut member = Member {
             address,
             incarnation,
@@ -177,7 +200,9 @@ impl Members {
             confirmed_dead: false,
         };
         member.record_arrival(now);
-        let news = self.get(id).map_or(News::Member, |before| member.news_since(before));
+        let news = self
+            .get(id)
+            .map_or(News::Member, |before| member.news_since(before));
         match self.position(id) {
             Ok(index) => self.list[index].1 = member,
             Err(index) => self.list.insert(index, (id, member)),
@@ -189,9 +214,12 @@ impl Members {
         Some(news)
     }
 
-    /// The measurements of packet loss, for a new daemon. Without them it would need more probes than other nodes.
+    /// The measurements of packet loss, for a new daemon. Without them it would need more probes
+    /// than other nodes.
     pub(super) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
-        self.iter().map(|(id, member)| (id, member.losses)).collect()
+        self.iter()
+            .map(|(id, member)| (id, member.losses))
+            .collect()
     }
 
     pub(super) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
@@ -206,7 +234,10 @@ impl Members {
         self.summaries.clear();
         for (position, (_, member)) in self.list.iter().enumerate() {
             for vip in &member.advertisement.vips {
-                self.summaries.entry(vip.vip).or_default().add(position, vip);
+                self.summaries
+                    .entry(vip.vip)
+                    .or_default()
+                    .add(position, vip);
             }
         }
     }
@@ -216,21 +247,28 @@ impl Members {
         self.revision += 1;
         let mut summary = VipSummary::default();
         for (position, member) in self.values().enumerate() {
-            member.advertised(vip).into_iter().for_each(|vip| summary.add(position, vip));
+            member
+                .advertised(vip)
+                .into_iter()
+                .for_each(|vip| summary.add(position, vip));
         }
         self.summaries.insert(vip, summary);
     }
 
-    /// Stores that a member has released a VIP. Returns `false` if it advertises a later term, or not this VIP.
+    /// Stores that a member has released a VIP. Returns `false` if it advertises a later term, or
+    /// not this VIP.
     pub fn record_resignation(&mut self, id: MemberId, vip: VipId, term: u32) -> bool {
-        let Some(member) = self.get_mut(id) else { return false };
+        let Some(member) = self.get_mut(id) else {
+            return false;
+        };
         let Some(advertised) = member.advertisement.vips.iter_mut().find(|v| v.vip == vip) else {
             return false;
         };
         if advertised.term > term {
             return false;
         }
-        // It may be stopping or dead. Its next advertisement makes it a candidate again, and tells whether clients are still connected.
+        // It may be stopping or dead. Its next advertisement makes it a candidate again, and tells
+        // whether clients are still connected.
         (advertised.state, advertised.in_ring) = (VipState::Initialize, true);
         let last = member.resigned.entry(vip).or_default();
         *last = term.max(*last);
@@ -241,12 +279,16 @@ impl Members {
 
     /// Whether a member may be in the ring of a VIP, apart from a holder.
     pub(super) fn has_ring(&self, vip: VipId) -> bool {
-        self.summaries.get(&vip).is_some_and(|summary| summary.has_ring)
+        self.summaries
+            .get(&vip)
+            .is_some_and(|summary| summary.has_ring)
     }
 
     /// Whether a member has already released this term of a VIP, or a later one.
     pub fn has_resigned(&self, id: MemberId, vip: VipId, term: u32) -> bool {
-        self.get(id).and_then(|member| member.resigned.get(&vip)).is_some_and(|last| term <= *last)
+        self.get(id)
+            .and_then(|member| member.resigned.get(&vip))
+            .is_some_and(|last| term <= *last)
     }
 
     /// For a VIP that a reload has removed. If it is added again, its terms can start at 0.
@@ -271,15 +313,19 @@ impl Members {
             MemberState::Dead => now.since(member.last_seen_at) > DEAD_EXPIRY,
             MemberState::Left => now.since(member.last_seen_at) > LEFT_EXPIRY,
         };
-        let removed: Vec<_> =
-            self.list.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
+        let removed: Vec<_> = self
+            .list
+            .extract_if(.., is_expired)
+            .map(|(id, member)| (id, member.address))
+            .collect();
         if !removed.is_empty() {
             self.summarize_all();
         }
         removed
     }
 
-    /// Increases with every change except the mere passing of time, which turns silent members suspect and dead.
+    /// Increases with every change except the mere passing of time, which turns silent members
+    /// suspect and dead.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -313,18 +359,25 @@ impl Members {
 
     /// The members in state `Alive` or `Suspect`, in the order of their ids.
     pub fn alive_or_suspect(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
-        self.iter().filter(move |(_, member)| member.is_present(now))
+        self.iter()
+            .filter(move |(_, member)| member.is_present(now))
     }
 
     /// The [responsive](Member::is_responsive) members, in the order of their ids.
     pub(super) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
-        self.iter().filter(move |(_, member)| member.is_responsive(now))
+        self.iter()
+            .filter(move |(_, member)| member.is_responsive(now))
     }
 
     /// How many members are candidates for a VIP or hold one, by their last advertisements.
     pub(super) fn count_ready(&self) -> usize {
-        let is_ready =
-            |member: &&Member| member.advertisement.vips.iter().any(|vip| vip.state != VipState::Initialize);
+        let is_ready = |member: &&Member| {
+            member
+                .advertisement
+                .vips
+                .iter()
+                .any(|vip| vip.state != VipState::Initialize)
+        };
         self.values().filter(is_ready).count()
     }
 
@@ -346,7 +399,9 @@ impl Members {
         self.iter().filter_map(move |(id, member)| {
             let vips = &member.advertisement.vips;
             if vips.get(position).is_none_or(|found| found.vip != vip) {
-                position = vips.binary_search_by_key(&vip, |advertised| advertised.vip).ok()?;
+                position = vips
+                    .binary_search_by_key(&vip, |advertised| advertised.vip)
+                    .ok()?;
             }
             Some((id, member, &vips[position]))
         })
@@ -354,30 +409,47 @@ impl Members {
 
     /// The members whose last advertisement says that they hold a VIP, also dead ones.
     pub(super) fn holders(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
-        let positions = self.summaries.get(&vip).into_iter().flat_map(|summary| &summary.active);
+        let positions = self
+            .summaries
+            .get(&vip)
+            .into_iter()
+            .flat_map(|summary| &summary.active);
         positions.filter_map(move |position| {
             let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
-            Some((*id, member, member.advertised(vip).filter(|vip| vip.state == VipState::Active)?))
+            Some((
+                *id,
+                member,
+                member
+                    .advertised(vip)
+                    .filter(|vip| vip.state == VipState::Active)?,
+            ))
         })
     }
 
     /// A machine on the VIP's network that an alive holder or candidate reaches.
     pub(super) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
-        self.summaries.get(&vip).filter(|summary| summary.has_neighbour)?;
-        self.holders_and_candidates(vip, now).find_map(|(_, _, vip)| vip.neighbour)
+        self.summaries
+            .get(&vip)
+            .filter(|summary| summary.has_neighbour)?;
+        self.holders_and_candidates(vip, now)
+            .find_map(|(_, _, vip)| vip.neighbour)
     }
 
     /// Whether any member's last advertisement says that its path checks of the VIP fail.
     pub(super) fn has_failed_path(&self, vip: VipId) -> bool {
-        self.summaries.get(&vip).is_some_and(|summary| summary.has_failed_path)
+        self.summaries
+            .get(&vip)
+            .is_some_and(|summary| summary.has_failed_path)
     }
 
-    /// The result of the members' path checks of a hold: `Up` if one of them succeeds, else `Down` if one fails.
+    /// The result of the members' path checks of a hold: `Up` if one of them succeeds, else `Down`
+    /// if one fails.
     pub(super) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
         let has = |verdict| {
             self.advertising(vip).any(|(_, member, vip)| {
-                (vip.path, vip.reported_holder) == (verdict, Some(holder)) && member.is_responsive(now)
+                (vip.path, vip.reported_holder) == (verdict, Some(holder))
+                    && member.is_responsive(now)
             })
         };
         match self.summaries.get(&vip) {
@@ -387,13 +459,15 @@ impl Members {
         }
     }
 
-    /// Until when the members' reports show a holder other than `me`: until it would be suspect for the member that has last received it.
+    /// Until when the members' reports show a holder other than `me`: until it would be suspect for
+    /// the member that has last received it.
     pub(super) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
         let ends = self.advertising(vip).filter_map(|(_, member, advertised)| {
             let Holder { member: id, term } = advertised.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
-            let seen_at =
-                member.last_receipt_from(id).filter(|_| id != me && !self.has_resigned(id, vip, term))?;
+            let seen_at = member
+                .last_receipt_from(id)
+                .filter(|_| id != me && !self.has_resigned(id, vip, term))?;
             Some(seen_at + suspect_after(interval))
         });
         ends.max()
@@ -405,15 +479,21 @@ impl Members {
     }
 
     /// The alive members that hold the VIP or are candidates for it.
-    pub fn holders_and_candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip)
-            .filter(move |(_, member, vip)| vip.state != VipState::Initialize && member.is_alive(now))
+    pub fn holders_and_candidates(
+        &self,
+        vip: VipId,
+        now: Time,
+    ) -> impl Iterator<Item = Advertising<'_>> {
+        self.advertising(vip).filter(move |(_, member, vip)| {
+            vip.state != VipState::Initialize && member.is_alive(now)
+        })
     }
 
     /// The members that could take the VIP over: responsive, and candidates for it.
     pub fn candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip)
-            .filter(move |(_, member, vip)| vip.state == VipState::Backup && member.is_responsive(now))
+        self.advertising(vip).filter(move |(_, member, vip)| {
+            vip.state == VipState::Backup && member.is_responsive(now)
+        })
     }
 
     /// The members that are starting, late ones included. Their guards may have resigned for them.
@@ -425,7 +505,9 @@ impl Members {
 
     /// The highest term of the VIP that any member has advertised.
     pub fn highest_term(&self, vip: VipId) -> u32 {
-        self.summaries.get(&vip).map_or(0, |summary| summary.highest_term)
+        self.summaries
+            .get(&vip)
+            .map_or(0, |summary| summary.highest_term)
     }
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP.
@@ -433,12 +515,15 @@ impl Members {
         self.advertising(vip).any(|(_, _, vip)| vip.mac == mac)
     }
 
-    /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is not silent.
+    /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is
+    /// not silent.
     pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising(vip).any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
+        self.advertising(vip)
+            .any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
     }
 
-    /// How many alive members exchange advertisements with a member in both directions, by their latest reports.
+    /// How many alive members exchange advertisements with a member in both directions, by their
+    /// latest reports.
     pub fn count_connected_members(&self, id: MemberId, now: Time) -> usize {
         let Some(member) = self.get(id) else { return 0 };
         let is_connected = |(other_id, other): &(MemberId, &Member)| {
@@ -447,25 +532,38 @@ impl Members {
         self.alive(now).filter(is_connected).count()
     }
 
-    /// How many members that are alive or suspect had received `me` within `time` when they last advertised.
+    /// How many members that are alive or suspect had received `me` within `time` when they last
+    /// advertised.
     pub(super) fn count_receivers_of(&self, me: MemberId, time: Duration, now: Time) -> usize {
         let receives = |member: &Member| {
-            member.last_receipt_from(me).is_some_and(|at| member.advertised_at.since(at) < time)
+            member
+                .last_receipt_from(me)
+                .is_some_and(|at| member.advertised_at.since(at) < time)
         };
-        self.alive_or_suspect(now).filter(|(_, member)| receives(member)).count()
+        self.alive_or_suspect(now)
+            .filter(|(_, member)| receives(member))
+            .count()
     }
 
-    /// The highest packet loss in one direction, per mille, that this node measures. Right after its start it has to be
-    /// estimated. If this node has seen no member lately, it is the highest loss that it can assume.
+    /// The highest packet loss in one direction, per mille, that this node measures. Right after
+    /// its start it has to be estimated. If this node has seen no member lately, it is the highest
+    /// loss that it can assume.
     pub fn packet_loss(&self, now: Time) -> u32 {
-        let recent = self.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
+        let recent = self
+            .values()
+            .filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
         let losses = recent.map(|member| (member.losses.is_measured(), member.losses.per_mille()));
-        losses.max().map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
+        losses
+            .max()
+            .map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
     }
 
-    /// Whether there is a node that a member had recently received when it last advertised, but this node never has.
+    /// Whether there is a node that a member had recently received when it last advertised, but
+    /// this node never has.
     pub fn has_unseen_node(&self, me: MemberId) -> bool {
-        self.values().flat_map(|member| &member.unseen_nodes).any(|id| *id != me && self.get(*id).is_none())
+        self.values()
+            .flat_map(|member| &member.unseen_nodes)
+            .any(|id| *id != me && self.get(*id).is_none())
     }
 
     /// Whether there are members, and none of them is responsive.
@@ -475,7 +573,8 @@ impl Members {
 
     /// Whether all members are gone, and at least one of them disappeared without a resignation.
     pub fn all_lost(&self, now: Time) -> bool {
-        let is_lost = |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
+        let is_lost =
+            |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
         self.alive_or_suspect(now).next().is_none() && self.values().any(is_lost)
     }
 }
@@ -514,7 +613,9 @@ impl Member {
     /// What the member's newest advertisement contains about a VIP.
     pub fn advertised(&self, vip: VipId) -> Option<&VipAdvertisement> {
         let vips = &self.advertisement.vips;
-        vips.binary_search_by_key(&vip, |advertised| advertised.vip).ok().map(|at| &vips[at])
+        vips.binary_search_by_key(&vip, |advertised| advertised.vip)
+            .ok()
+            .map(|at| &vips[at])
     }
 
     /// Whether the member comes back after a silence in which other members may have replaced it.
@@ -524,14 +625,22 @@ impl Member {
 
     /// When the member last received an advertisement from `other`.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<Time> {
-        let seen = self.advertisement.last_seen.iter().find(|seen| seen.member == other)?;
+        let seen = self
+            .advertisement
+            .last_seen
+            .iter()
+            .find(|seen| seen.member == other)?;
         Some(self.advertised_at - seen.age)
     }
 
-    /// Whether the member had recently received an advertisement from `other` when it sent its newest one.
+    /// Whether the member had recently received an advertisement from `other` when it sent its
+    /// newest one.
     fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
         let recent = suspect_after(other.advertisement.interval);
-        self.advertisement.last_seen.iter().any(|seen| seen.member == id && seen.age < recent)
+        self.advertisement
+            .last_seen
+            .iter()
+            .any(|seen| seen.member == id && seen.age < recent)
     }
 
     /// When the member becomes suspect if it stays silent.
@@ -542,7 +651,8 @@ impl Member {
     fn record_arrival(&mut self, at: Time) {
         self.last_seen_at = self.last_seen_at.max(at);
         self.suspect_at = self.last_seen_at + suspect_after(self.advertisement.interval);
-        self.unresponsive_at = self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
+        self.unresponsive_at =
+            self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
     }
 
     /// Whether the member's guard has resigned in its name since its last advertisement.
@@ -567,7 +677,8 @@ impl Member {
 
     /// When the member counts as dead if it stays silent.
     fn dead_at(&self) -> Time {
-        self.unresponsive_at.max(self.last_seen_at + self.advertisement.hang_timeout)
+        self.unresponsive_at
+            .max(self.last_seen_at + self.advertisement.hang_timeout)
     }
 
     /// When the member becomes suspect, unresponsive and dead if it stays silent.
@@ -598,12 +709,19 @@ impl Member {
             || (new.guard_runs, new.usable_services) != (old.guard_runs, old.usable_services)
             || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
             || (&new.name, &new.version) != (&old.name, &old.version)
-            || !new.vips.iter().map(|vip| vip.vip).eq(old.vips.iter().map(|vip| vip.vip));
+            || !new
+                .vips
+                .iter()
+                .map(|vip| vip.vip)
+                .eq(old.vips.iter().map(|vip| vip.vip));
         if has_changed {
             return News::Member;
         }
-        let changed =
-            new.vips.iter().zip(&old.vips).filter(|(new, old)| without_ages(new) != without_ages(old));
+        let changed = new
+            .vips
+            .iter()
+            .zip(&old.vips)
+            .filter(|(new, old)| without_ages(new) != without_ages(old));
         News::Vips(changed.map(|(new, _)| new.vip).collect())
     }
 }

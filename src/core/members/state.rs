@@ -5,7 +5,17 @@ use strum::{IntoStaticStr, VariantArray};
 
 /// The state of a member.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
@@ -14,7 +24,8 @@ pub enum MemberState {
     Alive,
     /// Silent for longer.
     Suspect,
-    /// Silent for its `hang_timeout` and for four of its intervals, or its guard has resigned in its name.
+    /// Silent for its `hang_timeout` and for four of its intervals, or its guard has resigned in
+    /// its name.
     Dead,
     /// The member has announced that it is leaving.
     Left,

@@ -29,13 +29,17 @@ impl Views {
 
     /// All members with a verdict, and their verdicts.
     pub fn iter(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
-        self.verdicts.iter().map(|(member, verdict)| (*member, *verdict))
+        self.verdicts
+            .iter()
+            .map(|(member, verdict)| (*member, *verdict))
     }
 
     /// Only the verdicts of the members for which `keep` returns true.
     #[must_use]
     pub fn filter_members(&self, keep: impl Fn(MemberId) -> bool) -> Self {
-        Self { verdicts: self.iter().filter(|(member, _)| keep(*member)).collect() }
+        Self {
+            verdicts: self.iter().filter(|(member, _)| keep(*member)).collect(),
+        }
     }
 
     /// How many members have this verdict.
@@ -43,8 +47,9 @@ impl Views {
         self.verdicts.values().filter(|v| **v == verdict).count()
     }
 
-    /// The verdict of the majority of the members that know the backend's health. A tie is up: a member that reaches the
-    /// backend proves that it works, while the others may have lost their own network.
+    /// The verdict of the majority of the members that know the backend's health. A tie is up: a
+    /// member that reaches the backend proves that it works, while the others may have lost their
+    /// own network.
     pub fn agreed(&self) -> Verdict {
         match (self.count(Verdict::Up), self.count(Verdict::Down)) {
             (0, 0) => Verdict::Unknown,
@@ -66,7 +71,10 @@ mod tests {
         }
         assert_eq!(all.agreed(), Verdict::Up);
         let selected = all.filter_members(|member| member == MemberId(3));
-        assert_eq!((selected.agreed(), selected.iter().count()), (Verdict::Down, 1));
+        assert_eq!(
+            (selected.agreed(), selected.iter().count()),
+            (Verdict::Down, 1)
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! This node as a candidate for one VIP: whether it is eligible, its priority, and whether it would replace a living holder.
+//! This node as a candidate for one VIP: whether it is eligible, its priority, and whether it would
+//! replace a living holder.
 
 use std::time::Duration;
 
@@ -25,9 +26,11 @@ use crate::transition::{Cause, VipState};
 
 /// The priority of a node that can have only some of the addresses.
 const LOWEST_PRIORITY: u8 = 1;
-/// How long a node isn't eligible after the kernel has refused the address, or another program has removed it repeatedly.
+/// How long a node isn't eligible after the kernel has refused the address, or another program has
+/// removed it repeatedly.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// A node that has just become a candidate waits this long at most for its backends, before it replaces a holder that has them.
+/// A node that has just become a candidate waits this long at most for its backends, before it
+/// replaces a holder that has them.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Another program that removes the address this often within this time will do so again.
 const MAX_REMOVALS: usize = 3;
@@ -107,7 +110,10 @@ impl Candidate {
         Self {
             settings,
             obstacle: Some(Cause::Ineligible),
-            candidacy: Candidacy { effective_priority: LOWEST_PRIORITY, eligible: false },
+            candidacy: Candidacy {
+                effective_priority: LOWEST_PRIORITY,
+                eligible: false,
+            },
             priority_to_exceed: 0,
             restraint: None,
             difference: None,
@@ -136,19 +142,55 @@ impl Candidate {
     }
 
     pub(crate) fn save(&self) -> SavedCandidate {
-        let Self { link, mac, reaches_gateway, reach, path, since, peak_priority, damping, .. } =
-            self.clone();
-        SavedCandidate { link, mac, reaches_gateway, reach, path, since, peak_priority, damping }
+        let Self {
+            link,
+            mac,
+            reaches_gateway,
+            reach,
+            path,
+            since,
+            peak_priority,
+            damping,
+            ..
+        } = self.clone();
+        SavedCandidate {
+            link,
+            mac,
+            reaches_gateway,
+            reach,
+            path,
+            since,
+            peak_priority,
+            damping,
+        }
     }
 
     pub(crate) fn restore(&mut self, saved: SavedCandidate) {
-        let SavedCandidate { link, mac, reaches_gateway, reach, path, since, peak_priority, damping } = saved;
-        *self =
-            Self { peak_priority, link, mac, reaches_gateway, reach, path, since, damping, ..self.clone() };
+        let SavedCandidate {
+            link,
+            mac,
+            reaches_gateway,
+            reach,
+            path,
+            since,
+            peak_priority,
+            damping,
+        } = saved;
+        *self = Self {
+            peak_priority,
+            link,
+            mac,
+            reaches_gateway,
+            reach,
+            path,
+            since,
+            damping,
+            ..self.clone()
+        };
     }
 
-    /// Derives eligibility, priority and restraint. `term` is that of this node's hold, if it has one.
-    /// Returns an order for the guard, if there is one.
+    /// Derives eligibility, priority and restraint. `term` is that of this node's hold, if it has
+    /// one. Returns an order for the guard, if there is one.
     pub(crate) fn update(
         &mut self,
         state: VipState,
@@ -167,21 +209,34 @@ impl Candidate {
             (VipState::Active, _) => {
                 self.has_had_holder = true;
                 self.damping.retain(|id| {
-                    members.get(id).is_some_and(|member| member.state(now) != MemberState::Left)
+                    members
+                        .get(id)
+                        .is_some_and(|member| member.state(now) != MemberState::Left)
                 });
             }
         }
         let order = self.reach.update(&self.settings, context);
-        let holder_now = holder.map(|(member, _, vip)| Holder { member, term: vip.term });
+        let holder_now = holder.map(|(member, _, vip)| Holder {
+            member,
+            term: vip.term,
+        });
         self.compare(state, context);
-        self.path.update(self.settings.id, term, holder_now, self.difference.is_some(), context);
+        self.path.update(
+            self.settings.id,
+            term,
+            holder_now,
+            self.difference.is_some(),
+            context,
+        );
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
         self.update_obstacle(context);
         self.restraint = match state {
             _ if self.priority() == ADDRESS_OWNER => None,
             VipState::Active => self.restraint_in_conflict(context),
-            VipState::Initialize | VipState::Backup => self.restraint(holder.map(|(id, ..)| id), context),
+            VipState::Initialize | VipState::Backup => {
+                self.restraint(holder.map(|(id, ..)| id), context)
+            }
         };
         order
     }
@@ -197,16 +252,25 @@ impl Candidate {
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
         let is_all_active = self.settings.is_all_active;
-        let counts = Counts { ports: is_all_active || state != VipState::Active, backends: is_all_active };
+        let counts = Counts {
+            ports: is_all_active || state != VipState::Active,
+            backends: is_all_active,
+        };
         self.difference = match state {
             VipState::Initialize => None,
             VipState::Backup | VipState::Active => {
-                self.measured(context).shortfall(&self.settings, counts, context)
+                self.measured(context)
+                    .shortfall(&self.settings, counts, context)
             }
         };
         let needs_time = self.difference.is_some() && !self.reach.has_lost_backends_alone();
-        let delay = if needs_time { COMPARISON_DELAY } else { Duration::ZERO };
-        self.comparison.update(self.difference.is_some(), delay, context.now);
+        let delay = if needs_time {
+            COMPARISON_DELAY
+        } else {
+            Duration::ZERO
+        };
+        self.comparison
+            .update(self.difference.is_some(), delay, context.now);
     }
 
     /// Why this node serves clients worse than another candidate, if it does.
@@ -214,9 +278,15 @@ impl Candidate {
         self.difference.filter(|_| self.comparison.yields)
     }
 
-    /// Why this node gets no clients that it doesn't have yet: it may be worse than another, or isn't measured yet.
+    /// Why this node gets no clients that it doesn't have yet: it may be worse than another, or
+    /// isn't measured yet.
     pub(crate) fn doubt(&self, context: &Context<'_>) -> Option<Reason> {
-        self.difference.or(context.node.paths.abilities.awaits_check.then_some(Reason::PortUnchecked))
+        self.difference.or(context
+            .node
+            .paths
+            .abilities
+            .awaits_check
+            .then_some(Reason::PortUnchecked))
     }
 
     fn update_priority(&mut self, is_holding: bool, context: &Context<'_>) {
@@ -251,7 +321,8 @@ impl Candidate {
             .or(self.group.has_obstacle.then_some(Cause::Group));
     }
 
-    /// Why the node or its interface can't have the VIP, apart from tracked services and checks. The first reason that applies counts.
+    /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
+    /// The first reason that applies counts.
     pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
         let (node, link) = (context.node, self.link.unwrap_or_default());
         if node.settings.witness {
@@ -268,27 +339,41 @@ impl Candidate {
         } else if self.reach.misses_clients() {
             Some(Cause::ClientsUnreachable)
         } else {
-            // The node is starting, doesn't listen, is checking its backends again, or has lost all peers and backends.
+            // The node is starting, doesn't listen, is checking its backends again, or has lost all
+            // peers and backends.
             node.readiness.obstacle()
         }
     }
 
-    /// Whether another node can have all addresses. Those that can have only some advertise the lowest priority.
+    /// Whether another node can have all addresses. Those that can have only some advertise the
+    /// lowest priority.
     fn can_another_have_all(&self, context: &Context<'_>) -> bool {
-        context.members.advertising(self.settings.id).any(|(_, member, vip)| {
-            member.is_responsive(context.now)
-                && vip.state != VipState::Initialize
-                && vip.effective_priority > LOWEST_PRIORITY
-        })
+        context
+            .members
+            .advertising(self.settings.id)
+            .any(|(_, member, vip)| {
+                member.is_responsive(context.now)
+                    && vip.state != VipState::Initialize
+                    && vip.effective_priority > LOWEST_PRIORITY
+            })
     }
 
     /// Why this backup doesn't replace a living holder.
     fn restraint(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
         let Context { now, node, .. } = *context;
-        let VipSettings { preempt_policy, track, .. } = &self.settings;
+        let VipSettings {
+            preempt_policy,
+            track,
+            ..
+        } = &self.settings;
         // The backends of a node that has just returned may need several checks to rise.
-        let on_return = || self.measured(context).shortfall(&self.settings, Counts::ALL, context);
-        let on_return = (now.since(self.since) < RETURN_TIME).then(on_return).flatten();
+        let on_return = || {
+            self.measured(context)
+                .shortfall(&self.settings, Counts::ALL, context)
+        };
+        let on_return = (now.since(self.since) < RETURN_TIME)
+            .then(on_return)
+            .flatten();
         if !preempt_policy.preempt {
             Some(Reason::NoPreempt)
         } else if self.path.failure.is_some() && !self.path.may_hand_over(now) {
@@ -300,8 +385,9 @@ impl Candidate {
         } else if let Some(reason) = on_return.or(self.doubt(context)) {
             Some(reason)
         } else if holder.is_some_and(|id| node.services.has_unconfirmed_difference(id)) {
-            // A node that starts takes its first result as the verdict, so a former primary would skip `rise`. On a node that was cut
-            // off, a backup can be up again before the primary is.
+            // A node that starts takes its first result as the verdict, so a former primary would
+            // skip `rise`. On a node that was cut off, a backup can be up again before the primary
+            // is.
             Some(Reason::BackendsUnconfirmed)
         } else {
             track
@@ -313,7 +399,8 @@ impl Candidate {
 
     /// Why this holder would leave the VIP to an older one (R9 of `PROTOCOL.md`).
     ///
-    /// The two holders decide by advertisements from before their contact. So this must not depend on the other one.
+    /// The two holders decide by advertisements from before their contact. So this must not depend
+    /// on the other one.
     fn restraint_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
         let policy = &self.settings.preempt_policy;
         if self.pinned_to() == Some(context.me) {
@@ -324,7 +411,8 @@ impl Candidate {
             Some(Reason::PreemptDelay)
         } else {
             let has_failed_backend = || context.node.services.has_failed_backend();
-            (self.reach.is_unsteady(context.now) || has_failed_backend()).then_some(Reason::Recovering)
+            (self.reach.is_unsteady(context.now) || has_failed_backend())
+                .then_some(Reason::Recovering)
         }
     }
 
@@ -355,27 +443,40 @@ impl Candidate {
         }
     }
 
-    /// When a whole cluster starts, its best node becomes the first holder, even if it is late. Later holders are replaced at once.
+    /// When a whole cluster starts, its best node becomes the first holder, even if it is late.
+    /// Later holders are replaced at once.
     fn waits_for_starting_node(&self, rank: Rank, context: &Context<'_>) -> bool {
-        let Context { now, me, members, node } = *context;
+        let Context {
+            now,
+            me,
+            members,
+            node,
+        } = *context;
         !self.has_had_holder
             && node.readiness.has_just_started(now)
-            && (members.starting(self.settings.id, now).any(|other| Rank::of(&other) > rank)
+            && (members
+                .starting(self.settings.id, now)
+                .any(|other| Rank::of(&other) > rank)
                 || members.has_unseen_node(me))
     }
 
-    /// What each tracked service and check contributes. With `ignore_lost_backends`, services count as healthy.
+    /// What each tracked service and check contributes. With `ignore_lost_backends`, services count
+    /// as healthy.
     pub(crate) fn contributions(
         &self,
         services: &Services,
         ignore_lost_backends: bool,
     ) -> impl Iterator<Item = Contribution> {
-        self.settings.track.iter().map(move |(tracked, weight)| match tracked {
-            Tracked::Service(_) if ignore_lost_backends => weight.contribution(Some(true)),
-            // A reload must not make all nodes ineligible until the first result of what it has added.
-            _ if services.awaits_first_result(*tracked) => Contribution::Points(0),
-            _ => weight.apply(services.result(*tracked)),
-        })
+        self.settings
+            .track
+            .iter()
+            .map(move |(tracked, weight)| match tracked {
+                Tracked::Service(_) if ignore_lost_backends => weight.contribution(Some(true)),
+                // A reload must not make all nodes ineligible until the first result of what it has
+                // added.
+                _ if services.awaits_first_result(*tracked) => Contribution::Points(0),
+                _ => weight.apply(services.result(*tracked)),
+            })
     }
 
     pub(crate) fn begin_hold(&mut self) {
@@ -385,22 +486,33 @@ impl Candidate {
 
     /// Records that this holder hands the VIP to a node.
     pub(crate) fn record_hand_over(&mut self, to: MemberId, cause: Cause, context: &Context<'_>) {
-        let theirs = context.members.advertised(to, self.settings.id).map_or(0, |vip| vip.effective_priority);
+        let theirs = context
+            .members
+            .advertised(to, self.settings.id)
+            .map_or(0, |vip| vip.effective_priority);
         match cause {
-            Cause::PathFailed => self.path.record_hand_over(self.difference.is_some(), context.now),
-            Cause::Priority if self.is_failback(theirs) => self.damping.record_hand_over(to, context.now),
+            Cause::PathFailed => self
+                .path
+                .record_hand_over(self.difference.is_some(), context.now),
+            Cause::Priority if self.is_failback(theirs) => {
+                self.damping.record_hand_over(to, context.now)
+            }
             _ => {}
         }
     }
 
-    /// Whether a hand-over to a node with this priority is no consequence of a drop of this holder's own priority.
+    /// Whether a hand-over to a node with this priority is no consequence of a drop of this
+    /// holder's own priority.
     pub(super) fn is_failback(&self, priority: u8) -> bool {
         self.priority_to_exceed >= self.peak_priority.min(priority)
     }
 
     /// How long a failback to a node is still delayed, if it is.
     pub(super) fn failback_delay(&self, to: MemberId, now: Time) -> Option<Duration> {
-        let until = self.damping.delayed_until(to, now).filter(|_| self.settings.preempt_policy.damped);
+        let until = self
+            .damping
+            .delayed_until(to, now)
+            .filter(|_| self.settings.preempt_policy.damped);
         until.map(|until| until.since(now))
     }
 
@@ -408,7 +520,9 @@ impl Candidate {
     pub(crate) fn record_lost_addresses(&mut self, cause: Cause, now: Time) {
         let will_repeat = match cause {
             Cause::AddressRefused => true,
-            Cause::AddressRemoved => count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS,
+            Cause::AddressRemoved => {
+                count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS
+            }
             _ => false,
         };
         if will_repeat {
@@ -426,17 +540,26 @@ impl Candidate {
 
     /// Whether the VIP is in a group that another VIP leads.
     pub(super) fn follows_leader(&self) -> bool {
-        self.settings.leader.is_some_and(|leader| leader != self.settings.id)
+        self.settings
+            .leader
+            .is_some_and(|leader| leader != self.settings.id)
     }
 
-    /// The node that should hold this VIP whenever it can: the leader's holder, or the choice of an operator.
+    /// The node that should hold this VIP whenever it can: the leader's holder, or the choice of an
+    /// operator.
     pub(super) fn pinned_to(&self) -> Option<MemberId> {
-        if self.follows_leader() { self.group.holder } else { self.moved_to }
+        if self.follows_leader() {
+            self.group.holder
+        } else {
+            self.moved_to
+        }
     }
 
-    /// Whether only news or the [deadline](Self::deadline) can change this candidate. Most restraints of a backup end with time.
+    /// Whether only news or the [deadline](Self::deadline) can change this candidate. Most
+    /// restraints of a backup end with time.
     pub(crate) fn is_stable(&self, state: VipState) -> bool {
-        let waits = state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
+        let waits =
+            state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
         !waits && self.reach.is_stable() && self.path.fails_since.is_none()
     }
 
@@ -455,7 +578,8 @@ impl Candidate {
     }
 }
 
-/// A member's position in the order of a spread VIP, by rendezvous hashing. The highest value comes first.
+/// A member's position in the order of a spread VIP, by rendezvous hashing. The highest value comes
+/// first.
 pub(super) fn position(vip: VipId, member: MemberId) -> u16 {
     (hash(hash(vip.0) ^ member.0) >> 48) as u16
 }

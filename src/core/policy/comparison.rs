@@ -1,8 +1,10 @@
 //! The one rule that says whether a node serves clients worse than another.
 //!
-//! Each node advertises what it was seen to do. **A node is worse only if another candidate does something that it can't, and it does nothing
-//! that the other one can't.** So a fault that all nodes share counts for none of them, and neither does what is switched off or can't be
-//! measured. A node that is worse ranks last, doesn't preempt, hands its VIP over, and gets no share of `active = "all"`.
+//! Each node advertises what it was seen to do. **A node is worse only if another candidate does
+//! something that it can't, and it does nothing that the other one can't.** So a fault that all
+//! nodes share counts for none of them, and neither does what is switched off or can't be measured.
+//! A node that is worse ranks last, doesn't preempt, hands its VIP over, and gets no share of
+//! `active = "all"`.
 //!
 //! | ability | measured by | counts |
 //! |---|---|---|
@@ -22,7 +24,8 @@ use crate::reason::Reason;
 use crate::settings::VipSettings;
 use crate::transition::VipState;
 
-/// How far apart two nodes can notice a fault that they share, or its end. A shorter difference has no effect, except on preemption.
+/// How far apart two nodes can notice a fault that they share, or its end. A shorter difference has
+/// no effect, except on preemption.
 pub(super) const COMPARISON_DELAY: Duration = Duration::from_millis(2500);
 
 /// What one node was seen to do for one VIP.
@@ -41,7 +44,10 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    pub(super) const ALL: Self = Self { ports: true, backends: true };
+    pub(super) const ALL: Self = Self {
+        ports: true,
+        backends: true,
+    };
 }
 
 impl<'a> Measured<'a> {
@@ -66,12 +72,23 @@ impl<'a> Measured<'a> {
                 Reason::GatewaySilent,
                 (self.reaches_gateway, other.reaches_gateway) == (Some(false), Some(true)),
             ),
-            (Reason::NoBgpSession, vip.is_routed && theirs.has_bgp_session && !own.has_bgp_session),
-            (Reason::NoDefaultRoute, vip.is_all_active && theirs.default_routes > own.default_routes),
+            (
+                Reason::NoBgpSession,
+                vip.is_routed && theirs.has_bgp_session && !own.has_bgp_session,
+            ),
+            (
+                Reason::NoDefaultRoute,
+                vip.is_all_active && theirs.default_routes > own.default_routes,
+            ),
             (Reason::PortClosed, counts.ports && has_closed_port()),
-            (Reason::FewerServices, counts.backends && other.usable_services > self.usable_services),
+            (
+                Reason::FewerServices,
+                counts.backends && other.usable_services > self.usable_services,
+            ),
         ];
-        differences.into_iter().find_map(|(reason, differs)| differs.then_some(reason))
+        differences
+            .into_iter()
+            .find_map(|(reason, differs)| differs.then_some(reason))
     }
 
     /// Why this node is worse than one of the other holders and candidates, if it is.
@@ -81,14 +98,18 @@ impl<'a> Measured<'a> {
         counts: Counts,
         context: &Context<'_>,
     ) -> Option<Reason> {
-        let others = context.members.advertising(vip.id).filter(|(_, member, advertised)| {
-            // A member with another configuration may have other services.
-            member.advertisement().config == context.node.settings.config
-                && advertised.state != VipState::Initialize
-                && member.is_responsive(context.now)
-        });
+        let others = context
+            .members
+            .advertising(vip.id)
+            .filter(|(_, member, advertised)| {
+                // A member with another configuration may have other services.
+                member.advertisement().config == context.node.settings.config
+                    && advertised.state != VipState::Initialize
+                    && member.is_responsive(context.now)
+            });
         others.map(|other| Measured::of(&other)).find_map(|other| {
-            self.lacks(other, vip, counts).filter(|_| other.lacks(self, vip, Counts::ALL).is_none())
+            self.lacks(other, vip, counts)
+                .filter(|_| other.lacks(self, vip, Counts::ALL).is_none())
         })
     }
 }

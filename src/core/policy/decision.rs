@@ -22,10 +22,12 @@ pub(crate) enum Decision {
     HandOver(Option<MemberId>, Cause),
 }
 
-/// Decides for a holder whose hold has this `term` and this age. `rebalance_target` is the node that holds too few spread VIPs.
+/// Decides for a holder whose hold has this `term` and this age. `rebalance_target` is the node
+/// that holds too few spread VIPs.
 ///
-/// In this order, the VIP goes to: any node if this one isn't eligible, the node that it is pinned to, any node if this one is worse or fails
-/// the path checks, a node of higher priority, and the target.
+/// In this order, the VIP goes to: any node if this one isn't eligible, the node that it is pinned
+/// to, any node if this one is worse or fails the path checks, a node of higher priority, and the
+/// target.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -33,20 +35,34 @@ pub(crate) fn decide(
     rebalance_target: Option<MemberId>,
     context: &Context<'_>,
 ) -> Decision {
-    let choice = Choice { own, term, held_for, rebalance_target, context };
+    let choice = Choice {
+        own,
+        term,
+        held_for,
+        rebalance_target,
+        context,
+    };
     if let Some(cause) = own.obstacle {
-        let successor =
-            choice.best(|other| choice.unready(other).is_none()).or_else(|| choice.best(|_| true));
+        let successor = choice
+            .best(|other| choice.unready(other).is_none())
+            .or_else(|| choice.best(|_| true));
         return Decision::HandOver(successor.map(|(id, ..)| id), cause);
     }
-    // A move that its destination has not received yet must not send the VIP to a third node meanwhile.
+    // A move that its destination has not received yet must not send the VIP to a third node
+    // meanwhile.
     if let Some(pinned @ (.., vip)) = choice.best(|(id, ..)| own.pinned_to() == Some(*id)) {
-        let cause = if own.follows_leader() { Cause::Group } else { Cause::Moved };
+        let cause = if own.follows_leader() {
+            Cause::Group
+        } else {
+            Cause::Moved
+        };
         // A node that doesn't know the pin would hand the VIP back at once.
         return choice.offer(
             &pinned,
             cause,
-            choice.unready(&pinned).or((!vip.pinned).then_some(Reason::Pending)),
+            choice
+                .unready(&pinned)
+                .or((!vip.pinned).then_some(Reason::Pending)),
         );
     }
     if own.follows_leader() || own.pinned_to() == Some(context.me) {
@@ -61,7 +77,9 @@ pub(crate) fn decide(
     {
         return Decision::HandOver(Some(id), Cause::PathFailed);
     }
-    let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else { return Decision::Keep(None) };
+    let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else {
+        return Decision::Keep(None);
+    };
     let next = choice.best(|other| choice.asks_for_vip(other) && choice.objection(other).is_none());
     let next = next.unwrap_or(first);
     choice.offer(&next, Cause::Priority, choice.objection(&next))
@@ -80,24 +98,48 @@ impl<'a> Choice<'a> {
     /// Of the accepted candidates that are alive, the one with the highest rank.
     fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
-        let alive =
-            members.candidates(self.own.settings.id, now).filter(|(_, member, _)| member.is_alive(now));
+        let alive = members
+            .candidates(self.own.settings.id, now)
+            .filter(|(_, member, _)| member.is_alive(now));
         alive.filter(accepts).max_by_key(Rank::of)
     }
 
-    fn offer(&self, (candidate, ..): &Advertising<'_>, cause: Cause, objection: Option<Reason>) -> Decision {
-        let Some(reason) = objection else { return Decision::HandOver(Some(*candidate), cause) };
+    fn offer(
+        &self,
+        (candidate, ..): &Advertising<'_>,
+        cause: Cause,
+        objection: Option<Reason>,
+    ) -> Decision {
+        let Some(reason) = objection else {
+            return Decision::HandOver(Some(*candidate), cause);
+        };
         let left = self.own.failback_delay(*candidate, self.context.now);
-        let seconds = left.map_or(0, |left| u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX));
-        Decision::Keep(Some(Objection { candidate: *candidate, reason, seconds }))
+        let seconds = left.map_or(0, |left| {
+            u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX)
+        });
+        Decision::Keep(Some(Objection {
+            candidate: *candidate,
+            reason,
+            seconds,
+        }))
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
     fn unready(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
-        let Context { me, members, node, now } = *self.context;
+        let Context {
+            me,
+            members,
+            node,
+            now,
+        } = *self.context;
         // The candidate and this node vote as well.
         let voters = || members.count_connected_members(*id, now) + 2;
-        if vip.reported_holder != Some(Holder { member: me, term: self.term }) {
+        if vip.reported_holder
+            != Some(Holder {
+                member: me,
+                term: self.term,
+            })
+        {
             Some(Reason::HolderNotReceived)
         } else if !member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
@@ -115,14 +157,17 @@ impl<'a> Choice<'a> {
     fn may_serve(&self, other @ (.., vip): &Advertising<'_>) -> bool {
         let (own, theirs) = (self.own, Measured::of(other));
         !theirs.abilities.awaits_check
-            && theirs.lacks(own.measured(self.context), &own.settings, Counts::ALL).is_none()
+            && theirs
+                .lacks(own.measured(self.context), &own.settings, Counts::ALL)
+                .is_none()
             && !own.path.is_shared_with(theirs.abilities, self.context)
             && (vip.neighbour.is_some() || own.reach.neighbour.is_none())
     }
 
     fn asks_for_vip(&self, (id, _, vip): &Advertising<'_>) -> bool {
         let own_priority = self.own.priority().min(self.own.priority_to_exceed);
-        vip.preempts() && (vip.effective_priority > own_priority || self.rebalance_target == Some(*id))
+        vip.preempts()
+            && (vip.effective_priority > own_priority || self.rebalance_target == Some(*id))
     }
 
     /// Why a candidate that asks for the VIP doesn't get it now.
@@ -132,10 +177,15 @@ impl<'a> Choice<'a> {
             return Some(Reason::BackendsCompared);
         }
         let is_failback = self.own.is_failback(vip.effective_priority);
-        self.unready(other).or_else(|| is_failback.then(|| self.objection_to_failback(other)).flatten())
+        self.unready(other).or_else(|| {
+            is_failback
+                .then(|| self.objection_to_failback(other))
+                .flatten()
+        })
     }
 
-    /// These limit only the moves to a node that has recovered, and not those after the holder's own priority has dropped.
+    /// These limit only the moves to a node that has recovered, and not those after the holder's
+    /// own priority has dropped.
     fn objection_to_failback(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
         let (own, Context { node, now, .. }) = (self.own, *self.context);
         if vip.path_failure.is_some()
@@ -150,21 +200,26 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a member would soon take the VIP from `successor`: it is late, or may not know this node's new hold yet.
+    /// Whether a member would soon take the VIP from `successor`: it is late, or may not know this
+    /// node's new hold yet.
     fn expects_node_above(&self, successor: &VipAdvertisement) -> bool {
-        let Context { members, node, now, .. } = *self.context;
+        let Context {
+            members, node, now, ..
+        } = *self.context;
         let is_new = self.held_for < node.timing.hang_timeout;
-        members.advertising(self.own.settings.id).any(|(_, member, vip)| {
-            let is_above = (vip.state == VipState::Backup || vip.starting)
-                && vip.preempts_steady_holder()
-                && vip.effective_priority > successor.effective_priority;
-            is_above && member.is_present(now) && (is_new || !member.is_alive(now))
-        })
+        members
+            .advertising(self.own.settings.id)
+            .any(|(_, member, vip)| {
+                let is_above = (vip.state == VipState::Backup || vip.starting)
+                    && vip.preempts_steady_holder()
+                    && vip.effective_priority > successor.effective_priority;
+                is_above && member.is_present(now) && (is_new || !member.is_alive(now))
+            })
     }
 }
 
-/// Why an eligible node holds a VIP or doesn't, by what it and the holder advertise. With the seconds of [`Objection`].
-/// `best_priority` is the highest one among the eligible nodes.
+/// Why an eligible node holds a VIP or doesn't, by what it and the holder advertise. With the
+/// seconds of [`Objection`]. `best_priority` is the highest one among the eligible nodes.
 pub(crate) fn reason_of(
     id: MemberId,
     vip: &VipAdvertisement,
@@ -172,10 +227,27 @@ pub(crate) fn reason_of(
     best_priority: u8,
 ) -> (Reason, u16) {
     let Some((holder_id, holder)) = holder else {
-        return (if vip.address_answered { Reason::AddressAnswered } else { Reason::Vacant }, 0);
+        return (
+            if vip.address_answered {
+                Reason::AddressAnswered
+            } else {
+                Reason::Vacant
+            },
+            0,
+        );
     };
-    let reason = match (holder.objection, vip.effective_priority.cmp(&holder.effective_priority)) {
-        (Some(Objection { candidate, reason, seconds }), _) if candidate == id => return (reason, seconds),
+    let reason = match (
+        holder.objection,
+        vip.effective_priority.cmp(&holder.effective_priority),
+    ) {
+        (
+            Some(Objection {
+                candidate,
+                reason,
+                seconds,
+            }),
+            _,
+        ) if candidate == id => return (reason, seconds),
         _ if holder_id == id && holder.pinned => Reason::HoldsPinned,
         _ if holder_id == id && best_priority > vip.effective_priority => Reason::HoldsOutranked,
         _ if holder_id == id => Reason::Holds,

@@ -1,9 +1,10 @@
-//! Failback damping: a node that repeatedly loses a VIP and recovers gets it back after growing delays.
+//! Failback damping: a node that repeatedly loses a VIP and recovers gets it back after growing
+//! delays.
 //!
-//! The first three failbacks happen at once, because an operator at work isn't a fault. Each later one waits since the
-//! one before: 30 s, then twice as long each time, up to 10 minutes. The count starts again after 20 minutes without a
-//! failback, and when the member leaves in an orderly way. If a member doesn't take the VIP, the next attempts wait 1 s,
-//! 2 s, 4 s and so on.
+//! The first three failbacks happen at once, because an operator at work isn't a fault. Each later
+//! one waits since the one before: 30 s, then twice as long each time, up to 10 minutes. The count
+//! starts again after 20 minutes without a failback, and when the member leaves in an orderly way.
+//! If a member doesn't take the VIP, the next attempts wait 1 s, 2 s, 4 s and so on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +43,11 @@ struct Failbacks {
 impl Damping {
     /// `member` holds the VIP. Giving it the VIP again later is a failback.
     pub(super) fn record_holder(&mut self, member: MemberId, now: Time) {
-        let first = Failbacks { count: 0, latest: now, taken: true };
+        let first = Failbacks {
+            count: 0,
+            latest: now,
+            taken: true,
+        };
         self.members.entry(member).or_insert(first).taken = true;
     }
 
@@ -51,8 +56,16 @@ impl Damping {
         let Some(known) = self.members.get_mut(&member) else {
             return self.record_holder(member, now);
         };
-        let count = if now.since(known.latest) >= RESET_AFTER { 0 } else { known.count };
-        *known = Failbacks { count: count.saturating_add(1), latest: now, taken: false };
+        let count = if now.since(known.latest) >= RESET_AFTER {
+            0
+        } else {
+            known.count
+        };
+        *known = Failbacks {
+            count: count.saturating_add(1),
+            latest: now,
+            taken: false,
+        };
     }
 
     /// Removes the records of all members except those that `keep` selects.
@@ -62,13 +75,22 @@ impl Damping {
 
     /// Until when a failback to `member` is delayed, if it is.
     pub fn delayed_until(&self, member: MemberId, now: Time) -> Option<Time> {
-        let Failbacks { count, latest, taken } = *self.members.get(&member)?;
+        let Failbacks {
+            count,
+            latest,
+            taken,
+        } = *self.members.get(&member)?;
         if count == 0 || now.since(latest) >= RESET_AFTER {
             return None;
         }
-        let (first, doublings) =
-            if taken { (FIRST_DELAY, count.checked_sub(UNDAMPED)?) } else { (FIRST_RETRY, count - 1) };
-        let delay = first.saturating_mul(1 << doublings.min(16)).min(LONGEST_DELAY);
+        let (first, doublings) = if taken {
+            (FIRST_DELAY, count.checked_sub(UNDAMPED)?)
+        } else {
+            (FIRST_RETRY, count - 1)
+        };
+        let delay = first
+            .saturating_mul(1 << doublings.min(16))
+            .min(LONGEST_DELAY);
         Some(latest + delay).filter(|until| now < *until)
     }
 }
@@ -86,7 +108,11 @@ mod tests {
         let (member, mut damping, mut now) = (MemberId(1), Damping::default(), at(1000));
         damping.record_holder(member, now);
         for _ in 0..UNDAMPED {
-            assert_eq!(damping.delayed_until(member, now), None, "the first ones are not delayed");
+            assert_eq!(
+                damping.delayed_until(member, now),
+                None,
+                "the first ones are not delayed"
+            );
             damping.record_hand_over(member, now);
             damping.record_holder(member, now);
         }
@@ -101,7 +127,11 @@ mod tests {
             assert_eq!(damping.delayed_until(member, now), None);
         }
         assert_eq!(waits, [60, 120, 240, 480, 600, 600, 600]);
-        assert_eq!(damping.delayed_until(MemberId(2), now), None, "other members are not affected");
+        assert_eq!(
+            damping.delayed_until(MemberId(2), now),
+            None,
+            "other members are not affected"
+        );
     }
 
     #[test]

@@ -3,9 +3,11 @@
 //! Each VIP keeps its own election, with its own probes and votes. Two rules join them:
 //!
 //! * A node that can't hold one VIP of a group is a candidate for none.
-//! * Only the group's *leader* moves because of priorities or operators. The other VIPs are pinned to the leader's holder.
+//! * Only the group's *leader* moves because of priorities or operators. The other VIPs are pinned
+//!   to the leader's holder.
 //!
-//! All VIPs of a group rank the nodes in the same order. So after a failure they go to the same node at the same time.
+//! All VIPs of a group rank the nodes in the same order. So after a failure they go to the same
+//! node at the same time.
 
 use std::collections::BTreeMap;
 

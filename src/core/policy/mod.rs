@@ -1,8 +1,11 @@
-//! Which node should hold a VIP. The policy can be wrong without a second holder: `election` doesn't depend on it.
+//! Which node should hold a VIP. The policy can be wrong without a second holder: `election`
+//! doesn't depend on it.
 //!
-//! 1. Each node calculates whether it is eligible, its priority, and whether it would replace a living holder. It advertises all that.
+//! 1. Each node calculates whether it is eligible, its priority, and whether it would replace a
+//!    living holder. It advertises all that.
 //! 2. A vacant VIP goes to the candidate with the highest rank: see `election`.
-//! 3. The holder compares the advertisements in [`decide`], and hands the VIP over or advertises why it doesn't.
+//! 3. The holder compares the advertisements in [`decide`], and hands the VIP over or advertises
+//!    why it doesn't.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,13 +1,18 @@
-//! Path checks: other nodes connect to a VIP as clients do, and advertise the result. A holder that fails them hands the VIP over.
+//! Path checks: other nodes connect to a VIP as clients do, and advertise the result. A holder that
+//! fails them hands the VIP over.
 //!
-//! A firewall can admit clients and not nodes, and the fault can be on the node that checks. So a failure never leaves a VIP
-//! without a holder, and one fault moves it only once:
+//! A firewall can admit clients and not nodes, and the fault can be on the node that checks. So a
+//! failure never leaves a VIP without a holder, and one fault moves it only once:
 //!
-//! * All nodes that check the holder have to fail. A holder that has reached a limit of connections stays.
-//! * The successor must not lack anything by `comparison`, nor have the ports closed that have just closed on the holder.
-//! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until a check of a holder succeeds.
-//! * The old holder ranks last, until a fault that was seen on it has ended, or it holds the VIP. It only preempts a holder whose priority
-//!   has dropped or that has fewer usable services, and only if it could hand the VIP over again.
+//! * All nodes that check the holder have to fail. A holder that has reached a limit of connections
+//!   stays.
+//! * The successor must not lack anything by `comparison`, nor have the ports closed that have just
+//!   closed on the holder.
+//! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until
+//!   a check of a holder succeeds.
+//! * The old holder ranks last, until a fault that was seen on it has ended, or it holds the VIP.
+//!   It only preempts a holder whose priority has dropped or that has fewer usable services, and
+//!   only if it could hand the VIP over again.
 
 use std::time::Duration;
 
@@ -21,19 +26,25 @@ use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::Verdict;
 
-/// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's ports again.
+/// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's
+/// ports again.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// The time before a hand-over for a VIP with `notify`, whose repeated command can repair the path, and for one that a router has to find.
+/// The time before a hand-over for a VIP with `notify`, whose repeated command can repair the path,
+/// and for one that a router has to find.
 const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// The time before a hand-over for such a VIP, until the first success of a hold. A cloud provider can need this time to move an address.
+/// The time before a hand-over for such a VIP, until the first success of a hold. A cloud provider
+/// can need this time to move an address.
 const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
-/// Ports that have been closed for this long before the checks through the VIP fail are not the cause. It is longer than one of these checks.
+/// Ports that have been closed for this long before the checks through the VIP fail are not the
+/// cause. It is longer than one of these checks.
 const UNRELATED_TIME: Duration = Duration::from_secs(10);
-/// A fault that ends with each hand-over and then follows the VIP moves it from one node no more often than this.
+/// A fault that ends with each hand-over and then follows the VIP moves it from one node no more
+/// often than this.
 const MAX_HAND_OVERS: usize = 3;
 const HAND_OVER_PERIOD: Duration = Duration::from_secs(300);
 
-/// The path checks of one VIP, as far as they concern this node. Those of a group all count for its leader.
+/// The path checks of one VIP, as far as they concern this node. Those of a group all count for its
+/// leader.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Path {
@@ -47,7 +58,8 @@ pub(crate) struct Path {
     pub(crate) fails_since: Option<Time>,
     /// A check of this node's hold has succeeded.
     has_succeeded: bool,
-    /// This node was worse than another at the hand-over or after it, so the end of its fault can be seen.
+    /// This node was worse than another at the hand-over or after it, so the end of its fault can
+    /// be seen.
     was_worse: bool,
     /// Since when a port at this node's own address is closed.
     #[serde(skip)]
@@ -56,7 +68,8 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// `term` is that of this node's hold, if it has one. `holder` is another node that holds the VIP. `is_worse`: by `comparison`.
+    /// `term` is that of this node's hold, if it has one. `holder` is another node that holds the
+    /// VIP. `is_worse`: by `comparison`.
     pub(super) fn update(
         &mut self,
         vip: VipId,
@@ -65,7 +78,12 @@ impl Path {
         is_worse: bool,
         context: &Context<'_>,
     ) {
-        let Context { now, me, members, node } = *context;
+        let Context {
+            now,
+            me,
+            members,
+            node,
+        } = *context;
         let has_closed_port = node.paths.abilities.has_closed_port();
         self.closed_since = has_closed_port.then(|| self.closed_since.unwrap_or(now));
         let verdict = term.map_or(Verdict::Unknown, |term| {
@@ -82,8 +100,12 @@ impl Path {
         self.fails_since = fails.then(|| self.fails_since.unwrap_or(now));
         // Only a node that has handed over needs to know how the next holder fares.
         let next = self.failure.and(holder);
-        let verdicts =
-            next.map(|holder| [self.verdict_on(Some(holder)), members.path_verdict(vip, holder, now)]);
+        let verdicts = next.map(|holder| {
+            [
+                self.verdict_on(Some(holder)),
+                members.path_verdict(vip, holder, now),
+            ]
+        });
         if verdicts.is_some_and(|verdicts| verdicts.contains(&Verdict::Up)) {
             self.resolve();
         }
@@ -103,14 +125,18 @@ impl Path {
         (self.failure, self.has_succeeded) = (None, false);
     }
 
-    /// Allows further hand-overs. A reload does that, too: it may have switched the checks off, so that none will ever succeed.
+    /// Allows further hand-overs. A reload does that, too: it may have switched the checks off, so
+    /// that none will ever succeed.
     pub(super) fn resolve(&mut self) {
         self.failure = self.failure.and(Some(PathFailure::Avoided));
     }
 
     /// When this holder may hand the VIP over, if the checks continue to fail.
     pub(super) fn due_at(&self, settings: &VipSettings) -> Option<Time> {
-        let patience = match (settings.has_notify || settings.is_routed, self.has_succeeded) {
+        let patience = match (
+            settings.has_notify || settings.is_routed,
+            self.has_succeeded,
+        ) {
             (false, _) => PATIENCE,
             (true, true) => PATIENCE_WITH_NOTIFY,
             (true, false) => FIRST_PATIENCE_WITH_NOTIFY,
@@ -118,7 +144,8 @@ impl Path {
         Some(self.fails_since? + patience)
     }
 
-    /// Whether this holder fails the checks, and no earlier holder has handed over for the same fault.
+    /// Whether this holder fails the checks, and no earlier holder has handed over for the same
+    /// fault.
     pub(super) fn needs_successor(&self, settings: &VipSettings, context: &Context<'_>) -> bool {
         let Context { now, members, .. } = *context;
         let mut failures = members
@@ -130,10 +157,15 @@ impl Path {
 
     /// Whether this node is below its limit of hand-overs.
     pub(super) fn may_hand_over(&self, now: Time) -> bool {
-        self.hand_overs.iter().filter(|at| now.since(**at) <= HAND_OVER_PERIOD).count() < MAX_HAND_OVERS
+        self.hand_overs
+            .iter()
+            .filter(|at| now.since(**at) <= HAND_OVER_PERIOD)
+            .count()
+            < MAX_HAND_OVERS
     }
 
-    /// Whether the fault of this holder shows on a candidate, too. A firewall that has always admitted only the VIP shows nothing.
+    /// Whether the fault of this holder shows on a candidate, too. A firewall that has always
+    /// admitted only the VIP shows nothing.
     pub(super) fn is_shared_with(&self, other: &Abilities, context: &Context<'_>) -> bool {
         let is_cause = self
             .closed_since

@@ -1,8 +1,9 @@
 //! The distribution of VIPs over nodes of equal priority, for VIPs with `placement = "spread"`.
 //!
-//! Rendezvous hashing gives each VIP its own order of the nodes. When a node fails, its VIPs go to different nodes, and
-//! no other VIP moves. While a VIP has a holder, only the number of VIPs per node matters: the node with the most gives
-//! one at a time to the node with the fewest, until the numbers differ by at most one.
+//! Rendezvous hashing gives each VIP its own order of the nodes. When a node fails, its VIPs go to
+//! different nodes, and no other VIP moves. While a VIP has a holder, only the number of VIPs per
+//! node matters: the node with the most gives one at a time to the node with the fewest, until the
+//! numbers differ by at most one.
 
 use super::candidate::{Candidate, position};
 use crate::election::Election;
@@ -26,58 +27,105 @@ struct Share {
 
 /// Which of the `others` should receive a VIP from `giver`, if any.
 ///
-/// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all others at once. Members that keep
-/// all their VIPs don't count for that.
+/// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all
+/// others at once. Members that keep all their VIPs don't count for that.
 fn receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
     let order = |share: &Share| (share.held, share.member);
-    let has_most = others.iter().all(|other| other.keeps_all || order(other) < order(&giver));
-    let fewest = others.iter().filter(|other| other.preempts).min_by_key(|other| order(other))?;
+    let has_most = others
+        .iter()
+        .all(|other| other.keeps_all || order(other) < order(&giver));
+    let fewest = others
+        .iter()
+        .filter(|other| other.preempts)
+        .min_by_key(|other| order(other))?;
     (has_most && fewest.held + 2 <= giver.held).then_some(fewest.member)
 }
 
-/// Which of the spread VIPs this node should give to which member, so that nodes of equal priority hold equally many.
+/// Which of the spread VIPs this node should give to which member, so that nodes of equal priority
+/// hold equally many.
 pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(VipId, MemberId)> {
-    let Context { now, me, members, node } = *context;
-    let held: Vec<&Candidate> =
-        vips.iter().filter(|(_, election)| election.hold().is_some()).map(|(vip, _)| *vip).collect();
-    let is_releasing =
-        vips.iter().filter(|(_, election)| election.public_state() == VipState::Active).count() > held.len();
-    // A member's advertisements have to show the last VIP that it received before it can receive another one.
-    let released_lately = node.released_at.is_some_and(|at| now.since(at) < node.timing.interval * 2);
+    let Context {
+        now,
+        me,
+        members,
+        node,
+    } = *context;
+    let held: Vec<&Candidate> = vips
+        .iter()
+        .filter(|(_, election)| election.hold().is_some())
+        .map(|(vip, _)| *vip)
+        .collect();
+    let is_releasing = vips
+        .iter()
+        .filter(|(_, election)| election.public_state() == VipState::Active)
+        .count()
+        > held.len();
+    // A member's advertisements have to show the last VIP that it received before it can receive
+    // another one.
+    let released_lately = node
+        .released_at
+        .is_some_and(|at| now.since(at) < node.timing.interval * 2);
     if held.len() < 2 || is_releasing || released_lately {
         return None;
     }
-    let giver = Share { member: me, held: held.len(), preempts: true, keeps_all: false };
+    let giver = Share {
+        member: me,
+        held: held.len(),
+        preempts: true,
+        keeps_all: false,
+    };
     let share_of = |(id, member): (MemberId, &Member)| {
-        let theirs = || vips.iter().filter(|(vip, _)| has_or_claims(member, vip.settings.id));
+        let theirs = || {
+            vips.iter()
+                .filter(|(vip, _)| has_or_claims(member, vip.settings.id))
+        };
         let preempts = held.iter().all(|vip| vip.failback_delay(id, now).is_none());
         let keeps_all = theirs().all(|(vip, _)| vip.moved_to == Some(id));
-        Share { member: id, held: theirs().count(), preempts, keeps_all }
+        Share {
+            member: id,
+            held: theirs().count(),
+            preempts,
+            keeps_all,
+        }
     };
     let all: Vec<Share> = members.alive(now).map(share_of).collect();
     held.iter().find_map(|vip| {
         let shares = all.iter().filter_map(|share| {
             let other = members.advertised(share.member, vip.settings.id)?;
-            let is_equal = other.state == VipState::Backup && other.effective_priority == vip.priority();
-            is_equal.then_some(Share { preempts: share.preempts && other.preempts_steady_holder(), ..*share })
+            let is_equal =
+                other.state == VipState::Backup && other.effective_priority == vip.priority();
+            is_equal.then_some(Share {
+                preempts: share.preempts && other.preempts_steady_holder(),
+                ..*share
+            })
         });
         let target = receiver(giver, &shares.collect::<Vec<_>>())?;
         // Of all VIPs that can move there, the one goes that has the target highest in its order.
         let movable = held.iter().filter(|vip| can_move_to(vip, target, context));
-        Some((movable.map(|vip| vip.settings.id).max_by_key(|vip| position(*vip, target))?, target))
+        Some((
+            movable
+                .map(|vip| vip.settings.id)
+                .max_by_key(|vip| position(*vip, target))?,
+            target,
+        ))
     })
 }
 
 fn has_or_claims(member: &Member, vip: VipId) -> bool {
-    member.advertised(vip).is_some_and(|vip| vip.state == VipState::Active || vip.claims)
+    member
+        .advertised(vip)
+        .is_some_and(|vip| vip.state == VipState::Active || vip.claims)
 }
 
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
-    let is_equal_backup = context.members.advertised(target, vip.settings.id).is_some_and(|other| {
-        other.state == VipState::Backup
-            && other.preempts_steady_holder()
-            && other.effective_priority == vip.priority()
-    });
+    let is_equal_backup = context
+        .members
+        .advertised(target, vip.settings.id)
+        .is_some_and(|other| {
+            other.state == VipState::Backup
+                && other.preempts_steady_holder()
+                && other.effective_priority == vip.priority()
+        });
     vip.moved_to != Some(context.me) && is_equal_backup
 }
 
@@ -91,14 +139,23 @@ mod tests {
 
     fn first(vip: u64, members: &BTreeSet<u64>) -> u64 {
         let by_position = |id: &u64| position(VipId(vip), MemberId(*id));
-        members.iter().copied().max_by_key(by_position).expect("a member")
+        members
+            .iter()
+            .copied()
+            .max_by_key(by_position)
+            .expect("a member")
     }
 
     fn shares(holders: &BTreeMap<u64, u64>, members: &BTreeSet<u64>) -> Vec<Share> {
         let held = |id: &u64| holders.values().filter(|holder| *holder == id).count();
         members
             .iter()
-            .map(|id| Share { member: MemberId(*id), held: held(id), preempts: true, keeps_all: false })
+            .map(|id| Share {
+                member: MemberId(*id),
+                held: held(id),
+                preempts: true,
+                keeps_all: false,
+            })
             .collect()
     }
 
@@ -110,8 +167,13 @@ mod tests {
                 let others: Vec<Share> = all.iter().copied().filter(|other| other != me).collect();
                 Some((me.member, receiver(*me, &others)?))
             });
-            let Some((from, to)) = next_move else { return moved };
-            let moved_vip = holders.iter().find(|(_, holder)| **holder == from.0).map(|(vip, _)| *vip);
+            let Some((from, to)) = next_move else {
+                return moved;
+            };
+            let moved_vip = holders
+                .iter()
+                .find(|(_, holder)| **holder == from.0)
+                .map(|(vip, _)| *vip);
             holders.insert(moved_vip.expect("the giver holds a VIP"), to.0);
         }
         unreachable!()
@@ -131,13 +193,31 @@ mod tests {
 
     #[test]
     fn only_a_member_that_preempts_receives_a_vip() {
-        let share = |id, held, preempts| Share { member: MemberId(id), held, preempts, keeps_all: false };
+        let share = |id, held, preempts| Share {
+            member: MemberId(id),
+            held,
+            preempts,
+            keeps_all: false,
+        };
         let me = share(2, 3, true);
-        assert_eq!(receiver(me, &[share(1, 0, false), share(3, 1, true)]), Some(MemberId(3)));
+        assert_eq!(
+            receiver(me, &[share(1, 0, false), share(3, 1, true)]),
+            Some(MemberId(3))
+        );
         assert_eq!(receiver(me, &[share(1, 0, false), share(3, 2, true)]), None);
-        assert_eq!(receiver(me, &[share(1, 4, false), share(3, 0, true)]), None, "another member holds more");
-        let keeps_all = Share { keeps_all: true, ..share(1, 4, false) };
-        assert_eq!(receiver(me, &[keeps_all, share(3, 0, true)]), Some(MemberId(3)));
+        assert_eq!(
+            receiver(me, &[share(1, 4, false), share(3, 0, true)]),
+            None,
+            "another member holds more"
+        );
+        let keeps_all = Share {
+            keeps_all: true,
+            ..share(1, 4, false)
+        };
+        assert_eq!(
+            receiver(me, &[keeps_all, share(3, 0, true)]),
+            Some(MemberId(3))
+        );
     }
 
     proptest! {

@@ -1,7 +1,9 @@
-//! The effect of tracked services and checks on the priority of a node, and on whether it is eligible at all.
+//! The effect of tracked services and checks on the priority of a node, and on whether it is
+//! eligible at all.
 //!
-//! The rules are keepalived's: `effective priority = clamp(base + contributions, 1, 254)`. The sum itself isn't clamped:
-//! a node with base 100 and two failed weights of -80 has priority 1, and priority 20 when one of them recovers.
+//! The rules are keepalived's: `effective priority = clamp(base + contributions, 1, 254)`. The sum
+//! itself isn't clamped: a node with base 100 and two failed weights of -80 has priority 1, and
+//! priority 20 when one of them recovers.
 
 use crate::message::ADDRESS_OWNER;
 use crate::services::CheckResult;
@@ -26,7 +28,8 @@ pub enum Contribution {
 }
 
 impl Candidacy {
-    /// Applies the contributions to a base priority. The priority of an address owner doesn't change.
+    /// Applies the contributions to a base priority. The priority of an address owner doesn't
+    /// change.
     pub fn new(base: u8, contributions: impl IntoIterator<Item = Contribution>) -> Self {
         let mut total = i32::from(base);
         let mut eligible = true;
@@ -36,17 +39,25 @@ impl Candidacy {
                 Contribution::Ineligible => eligible = false,
             }
         }
-        let effective_priority = if base == ADDRESS_OWNER { base } else { total.clamp(1, 254) as u8 };
-        Self { effective_priority, eligible }
+        let effective_priority = if base == ADDRESS_OWNER {
+            base
+        } else {
+            total.clamp(1, 254) as u8
+        };
+        Self {
+            effective_priority,
+            eligible,
+        }
     }
 }
 
 impl Weight {
     /// The contribution of a tracked service or check with this result.
     pub fn apply(self, result: CheckResult) -> Contribution {
-        result
-            .number
-            .map_or_else(|| self.contribution(result.verdict.is_up()), |number| self.multiplied_by(number))
+        result.number.map_or_else(
+            || self.contribution(result.verdict.is_up()),
+            |number| self.multiplied_by(number),
+        )
     }
 
     /// The contribution of a file with this number.
@@ -60,16 +71,26 @@ impl Weight {
         }
     }
 
-    /// The contribution while the tracked service or check is `healthy`; `None` while there is no result yet.
+    /// The contribution while the tracked service or check is `healthy`; `None` while there is no
+    /// result yet.
     pub fn contribution(self, healthy: Option<bool>) -> Contribution {
         let weight = i32::from(self.weight);
         let Some(healthy) = healthy else {
-            return if weight == 0 { Contribution::Ineligible } else { Contribution::Points(0) };
+            return if weight == 0 {
+                Contribution::Ineligible
+            } else {
+                Contribution::Points(0)
+            };
         };
         if weight == 0 {
-            return if healthy == self.reverse { Contribution::Ineligible } else { Contribution::Points(0) };
+            return if healthy == self.reverse {
+                Contribution::Ineligible
+            } else {
+                Contribution::Points(0)
+            };
         }
-        // A positive weight counts while healthy, a negative one while not. `reverse` changes only the sign.
+        // A positive weight counts while healthy, a negative one while not. `reverse` changes only
+        // the sign.
         let counts = healthy == (weight > 0);
         let points = if self.reverse { -weight } else { weight };
         Contribution::Points(if counts { points } else { 0 })
@@ -95,9 +116,21 @@ mod tests {
             (0, false, Points(0), Ineligible, Ineligible),
             (0, true, Ineligible, Points(0), Ineligible),
         ] {
-            assert_eq!(points(weight, reverse, Some(true)), when_healthy, "{weight} {reverse} healthy");
-            assert_eq!(points(weight, reverse, Some(false)), when_failed, "{weight} {reverse} failed");
-            assert_eq!(points(weight, reverse, None), pending, "{weight} {reverse} pending");
+            assert_eq!(
+                points(weight, reverse, Some(true)),
+                when_healthy,
+                "{weight} {reverse} healthy"
+            );
+            assert_eq!(
+                points(weight, reverse, Some(false)),
+                when_failed,
+                "{weight} {reverse} failed"
+            );
+            assert_eq!(
+                points(weight, reverse, None),
+                pending,
+                "{weight} {reverse} pending"
+            );
         }
     }
 
@@ -116,6 +149,12 @@ mod tests {
     #[test]
     fn only_weight_0_affects_an_address_owner() {
         let owner = Candidacy::new(255, [Contribution::Points(-50), Contribution::Ineligible]);
-        assert_eq!(owner, Candidacy { effective_priority: 255, eligible: false });
+        assert_eq!(
+            owner,
+            Candidacy {
+                effective_priority: 255,
+                eligible: false
+            }
+        );
     }
 }

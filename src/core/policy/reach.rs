@@ -1,19 +1,21 @@
-//! Whether this node reaches what a VIP is for, compared with the other nodes: the backends behind it, and the machines on
-//! the VIP's own network.
+//! Whether this node reaches what a VIP is for, compared with the other nodes: the backends behind
+//! it, and the machines on the VIP's own network.
 //!
-//! A dead backend and a broken path to it look alike from one node, and so do an empty network and a dead switch port. Only
-//! the comparison with other nodes tells them apart. A holder therefore hands a VIP over only to a node that reaches what
-//! it has lost itself. If no node reaches it, the VIP stays where it is.
+//! A dead backend and a broken path to it look alike from one node, and so do an empty network and
+//! a dead switch port. Only the comparison with other nodes tells them apart. A holder therefore
+//! hands a VIP over only to a node that reaches what it has lost itself. If no node reaches it, the
+//! VIP stays where it is.
 //!
-//! Nodes notice the same failure at different times. What another node last advertised can be older than the failure, so
-//! there are two ways to know better:
+//! Nodes notice the same failure at different times. What another node last advertised can be older
+//! than the failure, so there are two ways to know better:
 //!
-//! * **Proof**: a holder that loses its backends advertises that at once. The other nodes then check theirs at once and
-//!   advertise the result, and the holder hands over after milliseconds.
+//! * **Proof**: a holder that loses its backends advertises that at once. The other nodes then
+//!   check theirs at once and advertise the result, and the holder hands over after milliseconds.
 //! * **Time**: without a proof, the other node has to reach more for a while.
 //!
-//! A node that receives nothing has no other node to compare with. If it loses all peers and the last machine on the VIP's network at
-//! about the same time, its own port has failed. It releases the VIP, which its advertisements would keep from the others.
+//! A node that receives nothing has no other node to compare with. If it loses all peers and the
+//! last machine on the VIP's network at about the same time, its own port has failed. It releases
+//! the VIP, which its advertisements would keep from the others.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,13 +30,14 @@ use crate::time::Time;
 
 /// How long a node can need to receive another one's result, packet loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
-/// When clients have ejected the last backend of a service, this node checks all of them at once, as the other nodes do. If all fail, or
-/// none answers within this time, they count as lost.
+/// When clients have ejected the last backend of a service, this node checks all of them at once,
+/// as the other nodes do. If all fail, or none answers within this time, they count as lost.
 const RECHECK_TIME: Duration = Duration::from_millis(20);
-/// A node that still reaches the backends proves it within this time. A later success can mean that the backends have
-/// recovered, which this node will notice soon.
+/// A node that still reaches the backends proves it within this time. A later success can mean that
+/// the backends have recovered, which this node will notice soon.
 const PROOF_TIME: Duration = Duration::from_millis(250);
-/// A node still reports a neighbour for almost this long after its last packet. A shorter difference between nodes means nothing.
+/// A node still reports a neighbour for almost this long after its last packet. A shorter
+/// difference between nodes means nothing.
 const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 
 /// What this node and the others reach for one VIP.
@@ -75,7 +78,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// Takes in the current comparison. The result changes after the comparison has contradicted it for `delay`.
+    /// Takes in the current comparison. The result changes after the comparison has contradicted it
+    /// for `delay`.
     pub(super) fn update(&mut self, is_other_better: bool, delay: Duration, now: Time) {
         if is_other_better == self.yields {
             self.contradicted_since = None;
@@ -90,7 +94,11 @@ impl Comparison {
 
     /// Whether the other node is better off now.
     fn is_other_better(&self) -> bool {
-        if self.contradicted_since.is_some() { !self.yields } else { self.yields }
+        if self.contradicted_since.is_some() {
+            !self.yields
+        } else {
+            self.yields
+        }
     }
 
     /// When the result changes if the comparison stays the same.
@@ -136,12 +144,19 @@ impl BackendLoss {
         } else {
             let since = *self.since.get_or_insert(now);
             let is_certain = loss == Loss::Certain || now >= since + RECHECK_TIME;
-            let is_proof = by_others.by_successor.is_some_and(|at| at >= since && at < since + PROOF_TIME);
-            let delay = if is_proof && is_certain { Duration::ZERO } else { delay };
+            let is_proof = by_others
+                .by_successor
+                .is_some_and(|at| at >= since && at < since + PROOF_TIME);
+            let delay = if is_proof && is_certain {
+                Duration::ZERO
+            } else {
+                delay
+            };
             self.others_have_backends = by_others.latest.is_some() && loss != Loss::ByOperator;
             // Another node may have the same loss, and not have noticed it yet.
             let others_reach = by_others.latest.is_some_and(|at| at >= since);
-            self.others.update(others_reach && loss != Loss::ByOperator, delay, now);
+            self.others
+                .update(others_reach && loss != Loss::ByOperator, delay, now);
         }
         let times = [
             self.since.map(|since| since + RECHECK_TIME),
@@ -152,7 +167,8 @@ impl BackendLoss {
         self.deadline = times.into_iter().flatten().filter(|at| *at > now).min();
     }
 
-    /// True while this node can't tell yet whether the others have lost the backends, too. A holder keeps the VIP meanwhile.
+    /// True while this node can't tell yet whether the others have lost the backends, too. A holder
+    /// keeps the VIP meanwhile.
     fn is_undecided(&self, delay: Duration, now: Time) -> bool {
         let is_new = self.since.is_some_and(|since| now < since + delay);
         !self.others.yields && (is_new || self.others_have_backends)
@@ -172,35 +188,57 @@ impl Reach {
         let others = || context.members.holders_and_candidates(vip.id, now);
         // Up to one health check interval, and some time for the advertisement.
         let longest = services().map(Service::check_interval).max();
-        self.delay = longest.map_or(Duration::ZERO, |interval| interval * 5 / 4 + ADVERTISEMENT_DELAY);
+        self.delay = longest.map_or(Duration::ZERO, |interval| {
+            interval * 5 / 4 + ADVERTISEMENT_DELAY
+        });
 
         let loss = services().map(Service::loss).max().unwrap_or(Loss::None);
         let mut by_others = ReachedByOthers::default();
         if loss != Loss::None {
             for (_, member, advertised) in others() {
-                let reached_at = advertised.backends_reached_ago.map(|age| member.advertised_at() - age);
+                let reached_at = advertised
+                    .backends_reached_ago
+                    .map(|age| member.advertised_at() - age);
                 by_others.latest = by_others.latest.max(reached_at);
-                by_others.by_successor =
-                    by_others.by_successor.max(reached_at.filter(|_| advertised.preempts()));
+                by_others.by_successor = by_others
+                    .by_successor
+                    .max(reached_at.filter(|_| advertised.preempts()));
             }
         }
         self.loss.update(loss, by_others, self.delay, now);
 
         let better_priority = better_connected_priority(vip, context);
-        self.backends.update(better_priority.is_some(), self.delay, now);
-        self.better_priority = better_priority.filter(|_| self.backends.yields || self.loss.others.yields);
+        self.backends
+            .update(better_priority.is_some(), self.delay, now);
+        self.better_priority =
+            better_priority.filter(|_| self.backends.yields || self.loss.others.yields);
 
         // On networks that don't answer probes, a silent neighbour shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
-        let of_others = if is_missing { context.members.neighbour(vip.id, now) } else { None };
+        let of_others = if is_missing {
+            context.members.neighbour(vip.id, now)
+        } else {
+            None
+        };
         // A later message of a peer shows that no failure of this node's port has caused the loss.
-        self.neighbours_lost_at
-            .take_if(|at| context.members.iter().any(|(_, peer)| peer.advertised_at() > *at));
+        self.neighbours_lost_at.take_if(|at| {
+            context
+                .members
+                .iter()
+                .any(|(_, peer)| peer.advertised_at() > *at)
+        });
         let lost_at = self.neighbours_lost_at.filter(|_| is_missing);
-        self.is_cut_off = lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
-        self.neighbours.update(of_others.is_some(), NEIGHBOURS_DELAY, now);
+        self.is_cut_off =
+            lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
+        self.neighbours
+            .update(of_others.is_some(), NEIGHBOURS_DELAY, now);
         let is_new = std::mem::replace(&mut self.tried_neighbour, of_others) != of_others;
-        of_others.filter(|_| is_new).map(|address| Output::TryNeighbour { vip: vip.id, address })
+        of_others
+            .filter(|_| is_new)
+            .map(|address| Output::TryNeighbour {
+                vip: vip.id,
+                address,
+            })
     }
 
     /// When [`update`](Self::update) is due even if nothing happens.
@@ -213,7 +251,8 @@ impl Reach {
         times.into_iter().flatten().min()
     }
 
-    /// Whether this node has lost nothing. After a loss, the times in the members' advertisements matter.
+    /// Whether this node has lost nothing. After a loss, the times in the members' advertisements
+    /// matter.
     pub(super) fn is_stable(&self) -> bool {
         self.loss.since.is_none() && self.neighbours_lost_at.is_none()
     }
@@ -226,14 +265,21 @@ impl Reach {
         self.neighbour = address;
     }
 
-    /// This node has paused, and its guard may not have asked any neighbour meanwhile. So that time doesn't count.
+    /// This node has paused, and its guard may not have asked any neighbour meanwhile. So that time
+    /// doesn't count.
     pub(crate) fn record_pause(&mut self, late: Duration, now: Time) {
-        if let Some(since) = self.neighbours.contradicted_since.as_mut().filter(|_| !self.neighbours.yields) {
+        if let Some(since) = self
+            .neighbours
+            .contradicted_since
+            .as_mut()
+            .filter(|_| !self.neighbours.yields)
+        {
             *since = *since + late.min(now.since(*since));
         }
     }
 
-    /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
+    /// The VIP's interface has its link again, which proves nothing about the backends yet. The
+    /// node waits as after a loss.
     pub(crate) fn suspect_loss(&mut self, now: Time) {
         self.loss.ended_at = Some(now);
     }
@@ -248,12 +294,14 @@ impl Reach {
         self.loss.others.yields
     }
 
-    /// Whether this node has reached no machine on the VIP's network for a while, although another node does or may.
+    /// Whether this node has reached no machine on the VIP's network for a while, although another
+    /// node does or may.
     pub(super) fn misses_clients(&self) -> bool {
         self.neighbours.yields || self.is_cut_off
     }
 
-    /// Whether this node may be losing its clients, or has had its backends again only for a short time.
+    /// Whether this node may be losing its clients, or has had its backends again only for a short
+    /// time.
     pub(super) fn is_unsteady(&self, now: Time) -> bool {
         self.neighbours.is_other_better() || self.loss.is_recovering(self.delay, now)
     }
@@ -262,9 +310,15 @@ impl Reach {
 /// The priority of the candidate that reaches the most backends, if it reaches more than this node.
 fn better_connected_priority(vip: &VipSettings, context: &Context<'_>) -> Option<u8> {
     let reached_here = count_reached_backends(vip, context);
-    let backends: usize = context.node.services.tracked_by(vip).map(|service| service.backends().len()).sum();
+    let backends: usize = context
+        .node
+        .services
+        .tracked_by(vip)
+        .map(|service| service.backends().len())
+        .sum();
     if usize::from(reached_here) == backends {
-        // No member reaches more. This is the usual case, and it saves the search through the members.
+        // No member reaches more. This is the usual case, and it saves the search through the
+        // members.
         return None;
     }
     let others = context.members.holders_and_candidates(vip.id, context.now);
@@ -279,16 +333,28 @@ fn better_connected_priority(vip: &VipSettings, context: &Context<'_>) -> Option
 
 /// How many backends of the tracked services this node reaches.
 pub(crate) fn count_reached_backends(vip: &VipSettings, context: &Context<'_>) -> u16 {
-    let reached: usize = context.node.services.tracked_by(vip).map(Service::count_reached).sum();
+    let reached: usize = context
+        .node
+        .services
+        .tracked_by(vip)
+        .map(Service::count_reached)
+        .sum();
     u16::try_from(reached).unwrap_or(u16::MAX)
 }
 
-/// How long ago this node last reached a backend of each tracked service. `None` if one of them has no usable backend.
+/// How long ago this node last reached a backend of each tracked service. `None` if one of them has
+/// no usable backend.
 pub(crate) fn backends_reached_ago(vip: &VipSettings, context: &Context<'_>) -> Option<Duration> {
-    context.node.services.tracked_by(vip).try_fold(Duration::ZERO, |longest, service| {
-        let reached_at = service.reached_at().filter(|_| service.is_healthy() == Some(true))?;
-        Some(longest.max(context.now.since(reached_at)))
-    })
+    context
+        .node
+        .services
+        .tracked_by(vip)
+        .try_fold(Duration::ZERO, |longest, service| {
+            let reached_at = service
+                .reached_at()
+                .filter(|_| service.is_healthy() == Some(true))?;
+            Some(longest.max(context.now.since(reached_at)))
+        })
 }
 
 #[cfg(test)]
@@ -313,21 +379,31 @@ mod tests {
         comparison.update(true, delay, at(6000));
         assert!(comparison.yields && comparison.is_other_better());
         comparison.update(false, delay, at(7000));
-        assert!(comparison.yields && !comparison.is_other_better(), "it ends after the same delay");
+        assert!(
+            comparison.yields && !comparison.is_other_better(),
+            "it ends after the same delay"
+        );
         comparison.update(false, delay, at(10_000));
         assert!(!comparison.yields);
     }
 
     const DELAY: Duration = Duration::from_secs(3);
-    const NOT_REACHED: ReachedByOthers = ReachedByOthers { latest: None, by_successor: None };
+    const NOT_REACHED: ReachedByOthers = ReachedByOthers {
+        latest: None,
+        by_successor: None,
+    };
 
     /// Another node reached the backends at this time.
     fn reached_at(milliseconds: u64) -> ReachedByOthers {
-        ReachedByOthers { latest: Some(at(milliseconds)), by_successor: Some(at(milliseconds)) }
+        ReachedByOthers {
+            latest: Some(at(milliseconds)),
+            by_successor: Some(at(milliseconds)),
+        }
     }
 
     #[test]
-    fn a_holder_that_loses_its_backends_yields_as_soon_as_another_node_proves_that_it_reaches_them() {
+    fn a_holder_that_loses_its_backends_yields_as_soon_as_another_node_proves_that_it_reaches_them()
+    {
         let mut loss = BackendLoss::default();
         loss.update(Loss::Certain, reached_at(900), DELAY, at(1000));
         assert!(
@@ -350,11 +426,15 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_keeps_the_vip_when_all_nodes_lose_the_backends_and_the_others_reach_them_again_first() {
+    fn a_holder_keeps_the_vip_when_all_nodes_lose_the_backends_and_the_others_reach_them_again_first()
+     {
         let mut loss = BackendLoss::default();
         loss.update(Loss::Certain, reached_at(900), DELAY, at(1000));
         loss.update(Loss::Certain, reached_at(900), DELAY, at(5000));
-        assert!(loss.is_undecided(DELAY, at(5000)), "the other node has not noticed it yet");
+        assert!(
+            loss.is_undecided(DELAY, at(5000)),
+            "the other node has not noticed it yet"
+        );
         loss.update(Loss::Certain, NOT_REACHED, DELAY, at(5500));
         assert!(!loss.is_undecided(DELAY, at(6000)), "no node is better off");
         loss.update(Loss::Certain, reached_at(6000), DELAY, at(6000));
@@ -365,7 +445,8 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_yields_without_a_proof_when_another_node_has_reached_the_backends_for_the_whole_delay() {
+    fn a_holder_yields_without_a_proof_when_another_node_has_reached_the_backends_for_the_whole_delay()
+     {
         let mut loss = BackendLoss::default();
         loss.update(Loss::Certain, NOT_REACHED, DELAY, at(1000));
         loss.update(Loss::Certain, reached_at(6000), DELAY, at(6000));

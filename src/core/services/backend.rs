@@ -1,4 +1,5 @@
-//! The state of one backend on this node. It follows from the backend's endpoints: the backend is up if one of them is.
+//! The state of one backend on this node. It follows from the backend's endpoints: the backend is
+//! up if one of them is.
 
 use std::net::SocketAddr;
 
@@ -19,8 +20,8 @@ pub struct Backend {
     settings: BackendSettings,
     /// Never empty.
     endpoints: Vec<Endpoint>,
-    /// What the latest lookup has found, while it is not known whether one of these endpoints is up. Until then clients use
-    /// the earlier ones. Otherwise empty.
+    /// What the latest lookup has found, while it is not known whether one of these endpoints is
+    /// up. Until then clients use the earlier ones. Otherwise empty.
     next_endpoints: Vec<Endpoint>,
     /// The verdicts of all members, including this node's.
     #[serde(skip)]
@@ -53,11 +54,15 @@ pub(super) enum AdminChange {
 impl Backend {
     /// An unchecked backend.
     pub(super) fn new(settings: &BackendSettings) -> Self {
-        Self { endpoints: vec![Endpoint::new(settings)], settings: settings.clone(), ..Self::default() }
+        Self {
+            endpoints: vec![Endpoint::new(settings)],
+            settings: settings.clone(),
+            ..Self::default()
+        }
     }
 
-    /// Applies new settings. The health stays, except that a backend that was up is unchecked at another
-    /// address.
+    /// Applies new settings. The health stays, except that a backend that was up is unchecked at
+    /// another address.
     pub(super) fn reload(&mut self, settings: &BackendSettings, me: MemberId) {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
@@ -82,12 +87,12 @@ impl Backend {
         self.views.record(me, self.verdict());
     }
 
-    /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses keep their state.
-    /// Returns the verdicts before and after if the backend's use changes.
+    /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses
+    /// keep their state. Returns the verdicts before and after if the backend's use changes.
     ///
-    /// A new address needs `rise` successes: it can be a former primary that has not learned its role yet.
-    /// The first result decides only for an unchecked backend, and for one that moves while it is up and
-    /// would be down meanwhile.
+    /// A new address needs `rise` successes: it can be a former primary that has not learned its
+    /// role yet. The first result decides only for an unchecked backend, and for one that moves
+    /// while it is up and would be down meanwhile.
     pub fn resolve(
         &mut self,
         name: &str,
@@ -95,17 +100,25 @@ impl Backend {
         me: MemberId,
     ) -> Option<VerdictChange> {
         // After a reload the name can be another one.
-        let is_current = matches!(&self.settings.address, BackendAddress::Name(current) if current == name);
+        let is_current =
+            matches!(&self.settings.address, BackendAddress::Name(current) if current == name);
         if !is_current || addresses.is_empty() {
             return None;
         }
         let mut new = Endpoint::new(&self.settings);
         new.checked_in_round = self.is_round_complete();
-        if self.endpoints.iter().any(|endpoint| endpoint.address().is_some()) {
+        if self
+            .endpoints
+            .iter()
+            .any(|endpoint| endpoint.address().is_some())
+        {
             new.set_cold();
         }
-        let stays =
-            |old: &&Endpoint| addresses.iter().any(|resolved| old.address() == Some(resolved.address));
+        let stays = |old: &&Endpoint| {
+            addresses
+                .iter()
+                .any(|resolved| old.address() == Some(resolved.address))
+        };
         let (kept, replaced): (Vec<_>, Vec<_>) = self.endpoints.iter().partition(stays);
         if self.verdict() == Verdict::Down || kept.iter().any(|old| old.verdict() == Verdict::Up) {
             new.require_rise(replaced);
@@ -119,7 +132,8 @@ impl Backend {
         self.change(me, |backend| backend.next_endpoints = endpoints)
     }
 
-    /// Records the result of an endpoint's health check. Returns the verdicts before and after if the backend's use changes.
+    /// Records the result of an endpoint's health check. Returns the verdicts before and after if
+    /// the backend's use changes.
     pub(super) fn record_check(
         &mut self,
         address: Option<SocketAddr>,
@@ -133,7 +147,10 @@ impl Backend {
         }
         let slow_start = self.settings.slow_start;
         self.change(me, |backend| {
-            for endpoint in backend.all_endpoints().filter(|endpoint| endpoint.address() == address) {
+            for endpoint in backend
+                .all_endpoints()
+                .filter(|endpoint| endpoint.address() == address)
+            {
                 endpoint.record_check(success, slow_start, now);
             }
         })
@@ -141,15 +158,27 @@ impl Backend {
 
     /// Whether [`record_check`](Self::record_check) would change nothing.
     pub(super) fn is_unchanged_by(&self, address: Option<SocketAddr>, success: bool) -> bool {
-        let mut checked = self.endpoints.iter().filter(|endpoint| endpoint.address() == address);
+        let mut checked = self
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.address() == address);
         self.next_endpoints.is_empty()
             && checked.all(|endpoint| endpoint.is_unchanged_by(success, &self.settings))
     }
 
-    /// Records what the agent of an endpoint says. Returns the verdicts before and after if the backend's use changes.
-    pub fn advise(&mut self, address: SocketAddr, advice: Advice, me: MemberId) -> Option<VerdictChange> {
+    /// Records what the agent of an endpoint says. Returns the verdicts before and after if the
+    /// backend's use changes.
+    pub fn advise(
+        &mut self,
+        address: SocketAddr,
+        advice: Advice,
+        me: MemberId,
+    ) -> Option<VerdictChange> {
         self.change(me, |backend| {
-            for endpoint in backend.all_endpoints().filter(|endpoint| endpoint.address() == Some(address)) {
+            for endpoint in backend
+                .all_endpoints()
+                .filter(|endpoint| endpoint.address() == Some(address))
+            {
                 endpoint.advice = advice;
             }
         })
@@ -163,30 +192,47 @@ impl Backend {
             endpoints
                 .map(|one| {
                     let is_used = one.is_reached() && is_ready;
-                    (one.address(), one.verdict(), is_used, one.priority, one.share, one.advice)
+                    (
+                        one.address(),
+                        one.verdict(),
+                        is_used,
+                        one.priority,
+                        one.share,
+                        one.advice,
+                    )
                 })
                 .collect()
         };
         let before = (self.verdict(), uses(self));
         change(self);
-        let is_decided = verdict(&self.next_endpoints) != Verdict::Unknown || before.0 == Verdict::Unknown;
+        let is_decided =
+            verdict(&self.next_endpoints) != Verdict::Unknown || before.0 == Verdict::Unknown;
         if !self.next_endpoints.is_empty() && is_decided {
             self.endpoints = std::mem::take(&mut self.next_endpoints);
         }
         let after = (self.verdict(), uses(self));
         self.views.record(me, after.0);
-        (before != after).then_some(VerdictChange { from: before.0, to: after.0 })
+        (before != after).then_some(VerdictChange {
+            from: before.0,
+            to: after.0,
+        })
     }
 
-    /// Ejects an endpoint after a failed connection, until its next successful health check. Returns `false` if that
-    /// changes nothing.
+    /// Ejects an endpoint after a failed connection, until its next successful health check.
+    /// Returns `false` if that changes nothing.
     pub fn eject(&mut self, address: SocketAddr) -> bool {
         // In maintenance there are no health checks, so the endpoint would stay ejected.
         if self.admin == AdminState::Maint {
             return false;
         }
-        let failed = self.all_endpoints().filter(|endpoint| endpoint.address() == Some(address));
-        failed.map(Endpoint::eject).filter(|has_changed| *has_changed).count() > 0
+        let failed = self
+            .all_endpoints()
+            .filter(|endpoint| endpoint.address() == Some(address));
+        failed
+            .map(Endpoint::eject)
+            .filter(|has_changed| *has_changed)
+            .count()
+            > 0
     }
 
     /// Applies the operator overrides. Returns `None` if they are the same as before.
@@ -203,8 +249,11 @@ impl Backend {
         (self.admin, self.weight) = (admin, weight);
         if was_maint != is_maint {
             // There are no health checks in maintenance, so older results no longer apply.
-            self.change(me, |backend| backend.all_endpoints().for_each(Endpoint::reset_health));
-            // A running node doesn't have to wait for the first check, as with a backend that a reload has added.
+            self.change(me, |backend| {
+                backend.all_endpoints().for_each(Endpoint::reset_health)
+            });
+            // A running node doesn't have to wait for the first check, as with a backend that a
+            // reload has added.
             self.set_round_complete(true);
         }
         Some(match (was_maint, is_maint) {
@@ -217,28 +266,41 @@ impl Backend {
     /// Continues the slow start of its endpoints. Returns whether the share of one has changed.
     pub fn continue_slow_start(&mut self, now: Time) -> bool {
         let slow_start = self.settings.slow_start;
-        let changes = self.all_endpoints().map(|endpoint| endpoint.continue_slow_start(slow_start, now));
+        let changes = self
+            .all_endpoints()
+            .map(|endpoint| endpoint.continue_slow_start(slow_start, now));
         changes.filter(|has_changed| *has_changed).count() > 0
     }
 
     /// When the share of an endpoint grows next.
     pub fn slow_start_deadline(&self) -> Option<Time> {
-        self.endpoints.iter().filter_map(Endpoint::next_step_at).min()
+        self.endpoints
+            .iter()
+            .filter_map(Endpoint::next_step_at)
+            .min()
     }
 
     /// Sets whether every endpoint counts as checked in the current round.
     pub(super) fn set_round_complete(&mut self, is_complete: bool) {
-        self.all_endpoints().for_each(|endpoint| endpoint.checked_in_round = is_complete);
+        self.all_endpoints()
+            .for_each(|endpoint| endpoint.checked_in_round = is_complete);
     }
 
-    /// Whether every endpoint has been checked since the round started. In maintenance there are no checks.
+    /// Whether every endpoint has been checked since the round started. In maintenance there are no
+    /// checks.
     pub(super) fn is_round_complete(&self) -> bool {
-        self.admin == AdminState::Maint || self.endpoints.iter().all(|endpoint| endpoint.checked_in_round)
+        self.admin == AdminState::Maint
+            || self
+                .endpoints
+                .iter()
+                .all(|endpoint| endpoint.checked_in_round)
     }
 
     /// Whether the last health check of every endpoint failed.
     pub fn last_checks_failed(&self) -> bool {
-        self.endpoints.iter().all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
+        self.endpoints
+            .iter()
+            .all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
     }
 
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {
@@ -265,9 +327,13 @@ impl Backend {
         matches!(self.settings.address, BackendAddress::Name(_))
     }
 
-    /// Whether a health check of this address still counts. `None` stands for a name without an address.
+    /// Whether a health check of this address still counts. `None` stands for a name without an
+    /// address.
     pub fn has_endpoint(&self, address: Option<SocketAddr>) -> bool {
-        self.endpoints.iter().chain(&self.next_endpoints).any(|endpoint| endpoint.address() == address)
+        self.endpoints
+            .iter()
+            .chain(&self.next_endpoints)
+            .any(|endpoint| endpoint.address() == address)
     }
 
     /// The verdict of this node's health checks.
@@ -275,14 +341,16 @@ impl Backend {
         verdict(&self.endpoints)
     }
 
-    /// Whether this node's verdict differs from that of `member`, and its health checks have not confirmed it
-    /// yet.
+    /// Whether this node's verdict differs from that of `member`, and its health checks have not
+    /// confirmed it yet.
     pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
         !self.is_confirmed() && self.views.get(member) != self.verdict()
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
-        self.endpoints.iter().all(|endpoint| endpoint.is_confirmed(&self.settings))
+        self.endpoints
+            .iter()
+            .all(|endpoint| endpoint.is_confirmed(&self.settings))
     }
 
     /// Whether this node reaches the backend.
@@ -310,26 +378,40 @@ impl Backend {
         self.verdict() == Verdict::Unknown && self.admin == AdminState::Ready
     }
 
-    /// The addresses that share new connections, each with its part of the backend's weight. The parts are less than 1
-    /// together during a slow start, or if an agent asks for fewer connections.
+    /// The addresses that share new connections, each with its part of the backend's weight. The
+    /// parts are less than 1 together during a slow start, or if an agent asks for fewer
+    /// connections.
     pub fn targets(&self) -> Vec<(SocketAddr, f64)> {
-        let endpoints = || self.endpoints.iter().filter(|endpoint| self.is_preferred(endpoint));
+        let endpoints = || {
+            self.endpoints
+                .iter()
+                .filter(|endpoint| self.is_preferred(endpoint))
+        };
         let sum: f64 = endpoints().map(|endpoint| f64::from(endpoint.share)).sum();
         let part = |endpoint: &Endpoint| f64::from(endpoint.share) / sum * endpoint.part();
-        endpoints().filter_map(|endpoint| Some((endpoint.address()?, part(endpoint)))).collect()
+        endpoints()
+            .filter_map(|endpoint| Some((endpoint.address()?, part(endpoint))))
+            .collect()
     }
 
-    /// The addresses that receive new connections only if all backends of the service have failed: those with a lower
-    /// priority, and then those that are up but ejected.
+    /// The addresses that receive new connections only if all backends of the service have failed:
+    /// those with a lower priority, and then those that are up but ejected.
     pub fn last_resorts(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
             is_ready && endpoint.verdict() == Verdict::Up && endpoint.accepts_connections()
         };
-        let mut endpoints: Vec<&Endpoint> =
-            self.endpoints.iter().filter(is_up).filter(|endpoint| !self.is_preferred(endpoint)).collect();
+        let mut endpoints: Vec<&Endpoint> = self
+            .endpoints
+            .iter()
+            .filter(is_up)
+            .filter(|endpoint| !self.is_preferred(endpoint))
+            .collect();
         endpoints.sort_by_key(|endpoint| (!endpoint.is_reached(), endpoint.priority));
-        endpoints.into_iter().filter_map(Endpoint::address).collect()
+        endpoints
+            .into_iter()
+            .filter_map(Endpoint::address)
+            .collect()
     }
 
     fn is_preferred(&self, endpoint: &Endpoint) -> bool {
@@ -356,8 +438,15 @@ impl Backend {
 
 /// Up if one endpoint is up, down if all are.
 fn verdict(endpoints: &[Endpoint]) -> Verdict {
-    let is_one = |verdict| endpoints.iter().any(|endpoint| endpoint.verdict() == verdict);
-    [Verdict::Up, Verdict::Unknown].into_iter().find(|verdict| is_one(*verdict)).unwrap_or(Verdict::Down)
+    let is_one = |verdict| {
+        endpoints
+            .iter()
+            .any(|endpoint| endpoint.verdict() == verdict)
+    };
+    [Verdict::Up, Verdict::Unknown]
+        .into_iter()
+        .find(|verdict| is_one(*verdict))
+        .unwrap_or(Verdict::Down)
 }
 
 #[cfg(test)]
@@ -423,35 +512,70 @@ mod tests {
     #[test]
     fn the_addresses_that_are_up_share_the_weight_of_the_backend() {
         let mut backend = backend(&[(1, 0, 1), (2, 0, 1), (3, 0, 2)]);
-        assert_eq!(backend.targets(), [(address(1), 0.25), (address(2), 0.25), (address(3), 0.5)]);
-        let change = VerdictChange { from: Verdict::Up, to: Verdict::Up };
-        assert_eq!(backend.check_host(3, false), Some(change), "only the pools change");
+        assert_eq!(
+            backend.targets(),
+            [(address(1), 0.25), (address(2), 0.25), (address(3), 0.5)]
+        );
+        let change = VerdictChange {
+            from: Verdict::Up,
+            to: Verdict::Up,
+        };
+        assert_eq!(
+            backend.check_host(3, false),
+            Some(change),
+            "only the pools change"
+        );
         assert_eq!(backend.targets(), [(address(1), 0.5), (address(2), 0.5)]);
         assert!(backend.eject(address(1)) && !backend.eject(address(1)));
-        assert_eq!((backend.targets(), backend.last_resorts()), (vec![(address(2), 1.0)], vec![address(1)]));
+        assert_eq!(
+            (backend.targets(), backend.last_resorts()),
+            (vec![(address(2), 1.0)], vec![address(1)])
+        );
         assert!(backend.is_usable() && !backend.has_failed());
         assert_eq!(backend.check_host(2, false), Some(change));
         assert!(!backend.is_usable() && backend.has_failed());
         backend.eject(address(3));
-        assert_eq!(backend.last_resorts(), [address(1)], "an address that is down is no last resort");
+        assert_eq!(
+            backend.last_resorts(),
+            [address(1)],
+            "an address that is down is no last resort"
+        );
     }
 
     #[test]
     fn an_agent_changes_the_share_of_its_backend_and_can_end_its_use() {
         let mut backend = backend(&[(1, 0, 1)]);
         let advise = |backend: &mut Backend, is_down, percent| {
-            backend.advise(address(1), Advice { is_down, percent }, ME).map(|change| (change.from, change.to))
+            backend
+                .advise(address(1), Advice { is_down, percent }, ME)
+                .map(|change| (change.from, change.to))
         };
         assert_eq!(advise(&mut backend, false, 100), None);
-        assert_eq!(advise(&mut backend, false, 50), Some((Verdict::Up, Verdict::Up)));
+        assert_eq!(
+            advise(&mut backend, false, 50),
+            Some((Verdict::Up, Verdict::Up))
+        );
         assert_eq!(backend.targets(), [(address(1), 0.5)]);
         advise(&mut backend, false, 0);
         assert!(backend.is_drained_by_agent() && !backend.is_usable() && !backend.has_failed());
         assert!(backend.targets().is_empty() && backend.last_resorts().is_empty());
-        assert_eq!(advise(&mut backend, true, 100), Some((Verdict::Up, Verdict::Down)));
-        assert_eq!(backend.check_host(1, true), None, "the health check alone does not decide");
+        assert_eq!(
+            advise(&mut backend, true, 100),
+            Some((Verdict::Up, Verdict::Down))
+        );
+        assert_eq!(
+            backend.check_host(1, true),
+            None,
+            "the health check alone does not decide"
+        );
         assert!(backend.has_failed() && backend.last_checks_failed());
-        backend.reload(&BackendSettings { has_agent: false, ..settings(Duration::ZERO) }, ME);
+        backend.reload(
+            &BackendSettings {
+                has_agent: false,
+                ..settings(Duration::ZERO)
+            },
+            ME,
+        );
         assert_eq!(backend.targets(), [(address(1), 1.0)]);
     }
 
@@ -460,15 +584,27 @@ mod tests {
         let mut backend = backend(&[(1, 0, 1)]);
         assert_eq!(backend.look_up(&[(2, 0, 1), (3, 0, 1)]), None);
         assert_eq!(backend.targets(), [(address(1), 1.0)]);
-        assert!(backend.is_round_complete(), "a complete round stays complete");
+        assert!(
+            backend.is_round_complete(),
+            "a complete round stays complete"
+        );
         assert_eq!(backend.check_host(3, false), None);
         assert_eq!(backend.targets(), [(address(1), 1.0)]);
-        assert_eq!(backend.check_host(2, true), Some(VerdictChange { from: Verdict::Up, to: Verdict::Up }));
+        assert_eq!(
+            backend.check_host(2, true),
+            Some(VerdictChange {
+                from: Verdict::Up,
+                to: Verdict::Up
+            })
+        );
         assert_eq!(backend.targets(), [(address(2), 1.0)]);
         backend.look_up(&[(1, 0, 1)]);
         assert_eq!(
             backend.check_host(1, false),
-            Some(VerdictChange { from: Verdict::Up, to: Verdict::Down })
+            Some(VerdictChange {
+                from: Verdict::Up,
+                to: Verdict::Down
+            })
         );
     }
 
@@ -477,12 +613,17 @@ mod tests {
         let mut backend = backend(&[(1, 0, 1), (2, 0, 1)]);
         backend.check_host(2, false);
         assert_eq!(
-            backend.look_up(&[(2, 0, 1), (1, 0, 1), (3, 0, 1)]).map(|change| change.to),
+            backend
+                .look_up(&[(2, 0, 1), (1, 0, 1), (3, 0, 1)])
+                .map(|change| change.to),
             Some(Verdict::Up)
         );
         let verdicts: Vec<_> = backend.endpoints().iter().map(Endpoint::verdict).collect();
         assert_eq!(verdicts, [Verdict::Down, Verdict::Up, Verdict::Down]);
-        assert_eq!(backend.resolve("other.example:5432", &resolved(&[(9, 0, 1)]), ME), None);
+        assert_eq!(
+            backend.resolve("other.example:5432", &resolved(&[(9, 0, 1)]), ME),
+            None
+        );
         assert_eq!(backend.look_up(&[]), None);
         assert!(backend.has_endpoint(Some(address(1))) && !backend.has_endpoint(Some(address(9))));
     }
@@ -494,15 +635,30 @@ mod tests {
         let change = backend.record_check(None, false, ME, Time::ZERO);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
         assert!(backend.is_round_complete() && backend.targets().is_empty());
-        assert_eq!(backend.look_up(&[(1, 0, 1)]).map(|change| change.to), Some(Verdict::Down));
-        assert_eq!(backend.check_host(1, true), Some(VerdictChange { from: Verdict::Down, to: Verdict::Up }));
+        assert_eq!(
+            backend.look_up(&[(1, 0, 1)]).map(|change| change.to),
+            Some(Verdict::Down)
+        );
+        assert_eq!(
+            backend.check_host(1, true),
+            Some(VerdictChange {
+                from: Verdict::Down,
+                to: Verdict::Up
+            })
+        );
     }
 
     #[test]
     fn a_new_address_needs_rise_successes_unless_the_backend_moves_while_it_is_up() {
         type Change<'c> = &'c dyn Fn(&mut Backend);
-        let named = BackendSettings { rise: 3, ..settings(Duration::ZERO) };
-        let fixed = BackendSettings { address: BackendAddress::Fixed(address(2)), ..named.clone() };
+        let named = BackendSettings {
+            rise: 3,
+            ..settings(Duration::ZERO)
+        };
+        let fixed = BackendSettings {
+            address: BackendAddress::Fixed(address(2)),
+            ..named.clone()
+        };
         let moves = |backend: &mut Backend| _ = backend.look_up(&[(2, 0, 1)]);
         let grows = |backend: &mut Backend| _ = backend.look_up(&[(1, 0, 1), (2, 0, 1)]);
         let is_reloaded = |backend: &mut Backend| backend.reload(&fixed, ME);
@@ -521,7 +677,10 @@ mod tests {
             change(&mut backend);
             let successes = (1..9).find(|_| {
                 backend.check_host(2, true);
-                backend.targets().iter().any(|(target, _)| *target == address(2))
+                backend
+                    .targets()
+                    .iter()
+                    .any(|(target, _)| *target == address(2))
             });
             assert_eq!(successes, Some(expected), "{name}");
         }
@@ -529,13 +688,19 @@ mod tests {
 
     #[test]
     fn a_name_with_another_address_at_each_lookup_is_up_again_after_rise_successes() {
-        let mut backend = Backend::new(&BackendSettings { rise: 3, ..settings(Duration::ZERO) });
+        let mut backend = Backend::new(&BackendSettings {
+            rise: 3,
+            ..settings(Duration::ZERO)
+        });
         let verdicts = [1, 2, 3, 4].map(|host| {
             backend.look_up(&[(host, 0, 1)]);
             backend.check_host(host, host > 1);
             backend.verdict()
         });
-        assert_eq!(verdicts, [Verdict::Down, Verdict::Down, Verdict::Down, Verdict::Up]);
+        assert_eq!(
+            verdicts,
+            [Verdict::Down, Verdict::Down, Verdict::Down, Verdict::Up]
+        );
     }
 
     #[test]
@@ -549,13 +714,21 @@ mod tests {
             (Verdict::Down, "+", true),
             (Verdict::Down, "++", false),
         ] {
-            let mut backend = Backend::new(&BackendSettings { rise: 2, fall: 3, ..settings(Duration::ZERO) });
+            let mut backend = Backend::new(&BackendSettings {
+                rise: 2,
+                fall: 3,
+                ..settings(Duration::ZERO)
+            });
             backend.look_up(&[(1, 0, 1)]);
             backend.views.record(OTHER, theirs);
             for result in results.chars() {
                 backend.check_host(1, result == '+');
             }
-            assert_eq!(backend.has_unconfirmed_difference(OTHER), expected, "{theirs:?} {results}");
+            assert_eq!(
+                backend.has_unconfirmed_difference(OTHER),
+                expected,
+                "{theirs:?} {results}"
+            );
         }
     }
 
@@ -577,7 +750,11 @@ mod tests {
             backend.record_check(Some(address(1)), success, ME, now);
             backend.targets()
         };
-        assert_eq!(check(true, at(0)), [(address(1), 1.0)], "not at the first start");
+        assert_eq!(
+            check(true, at(0)),
+            [(address(1), 1.0)],
+            "not at the first start"
+        );
         check(false, at(10));
         check(true, at(20));
         let mut shares = Vec::new();
@@ -585,7 +762,10 @@ mod tests {
             shares.push((now, backend.targets()[0].1));
             assert!(backend.continue_slow_start(now) && !backend.continue_slow_start(now));
         }
-        assert_eq!((shares[0], shares[8], shares.len()), ((at(30), 0.1), (at(110), 0.9), 9));
+        assert_eq!(
+            (shares[0], shares[8], shares.len()),
+            ((at(30), 0.1), (at(110), 0.9), 9)
+        );
         assert_eq!(backend.targets(), [(address(1), 1.0)]);
     }
 }

@@ -13,12 +13,13 @@ use crate::transition::Verdict;
 /// An address that the lookup of a backend's name has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResolvedAddress {
-    /// The lowest number is the best. The others get connections only if no address with a better one is reached (SRV
-    /// priority, RFC 2782).
+    /// The lowest number is the best. The others get connections only if no address with a better
+    /// one is reached (SRV priority, RFC 2782).
     pub priority: u16,
     /// The address.
     pub address: SocketAddr,
-    /// The address's part of the backend's connections, relative to the other addresses (SRV weight). At least 1.
+    /// The address's part of the backend's connections, relative to the other addresses (SRV
+    /// weight). At least 1.
     pub share: u16,
 }
 
@@ -34,7 +35,10 @@ pub struct Advice {
 
 impl Default for Advice {
     fn default() -> Self {
-        Self { is_down: false, percent: 100 }
+        Self {
+            is_down: false,
+            percent: 100,
+        }
     }
 }
 
@@ -93,19 +97,39 @@ impl Endpoint {
             BackendAddress::Fixed(address) => Some(address),
             BackendAddress::Name(_) => None,
         };
-        Self { address, health: Health::new(settings.rise, settings.fall), ..Self::default() }
+        Self {
+            address,
+            health: Health::new(settings.rise, settings.fall),
+            ..Self::default()
+        }
     }
 
     /// This endpoint with the latest result of the lookup.
-    pub(super) fn resolved(self, ResolvedAddress { address, priority, share }: ResolvedAddress) -> Self {
-        Self { address: Some(address), priority, share: share.max(1), ..self }
+    pub(super) fn resolved(
+        self,
+        ResolvedAddress {
+            address,
+            priority,
+            share,
+        }: ResolvedAddress,
+    ) -> Self {
+        Self {
+            address: Some(address),
+            priority,
+            share: share.max(1),
+            ..self
+        }
     }
 
     /// Records the result of a health check.
     pub(super) fn record_check(&mut self, success: bool, slow_start: Duration, now: Time) {
         self.checked_in_round = true;
         let is_equal = self.last_check_failed != success;
-        self.equal_results = if is_equal { self.equal_results.saturating_add(1) } else { 1 };
+        self.equal_results = if is_equal {
+            self.equal_results.saturating_add(1)
+        } else {
+            1
+        };
         self.last_check_failed = !success;
         if success {
             self.ejected = false;
@@ -123,7 +147,10 @@ impl Endpoint {
     /// Whether one more such result would change nothing.
     pub(super) fn is_unchanged_by(&self, success: bool, settings: &BackendSettings) -> bool {
         let is_confirmed = self.last_check_failed != success && self.is_confirmed(settings);
-        is_confirmed && self.checked_in_round && !(success && self.ejected) && self.health.is_steady(success)
+        is_confirmed
+            && self.checked_in_round
+            && !(success && self.ejected)
+            && self.health.is_steady(success)
     }
 
     /// Continues a slow start. Returns whether the share has changed.
@@ -141,7 +168,8 @@ impl Endpoint {
         self.next_step_at
     }
 
-    /// Ejects the endpoint until its next successful health check. Returns `false` if it already was.
+    /// Ejects the endpoint until its next successful health check. Returns `false` if it already
+    /// was.
     pub(super) fn eject(&mut self) -> bool {
         !std::mem::replace(&mut self.ejected, true)
     }
@@ -157,10 +185,17 @@ impl Endpoint {
         self.set_cold();
     }
 
-    /// The endpoint is down until it has passed `rise` health checks. The successes of the endpoints that it
-    /// replaces count, or a name that has another address at each lookup would never be up again.
+    /// The endpoint is down until it has passed `rise` health checks. The successes of the
+    /// endpoints that it replaces count, or a name that has another address at each lookup would
+    /// never be up again.
     pub(super) fn require_rise<'e>(&mut self, replaced: impl IntoIterator<Item = &'e Self>) {
-        self.health.set_down(replaced.into_iter().map(|old| old.health.successes()).max().unwrap_or(0));
+        self.health.set_down(
+            replaced
+                .into_iter()
+                .map(|old| old.health.successes())
+                .max()
+                .unwrap_or(0),
+        );
         self.set_cold();
     }
 
@@ -201,10 +236,15 @@ impl Endpoint {
         self.verdict() == Verdict::Up && !self.ejected
     }
 
-    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed. Every node
-    /// with these results has the same verdict.
+    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed.
+    /// Every node with these results has the same verdict.
     pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
-        self.equal_results >= if self.last_check_failed { settings.fall } else { settings.rise }
+        self.equal_results
+            >= if self.last_check_failed {
+                settings.fall
+            } else {
+                settings.rise
+            }
     }
 
     /// Whether the endpoint is down or ejected.

@@ -1,5 +1,5 @@
-//! The health of a backend or of a `[[check]]`: single results become a verdict by `rise` and `fall`, as in HAProxy and
-//! keepalived.
+//! The health of a backend or of a `[[check]]`: single results become a verdict by `rise` and
+//! `fall`, as in HAProxy and keepalived.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,12 @@ enum State {
 impl Health {
     /// Starts as `Unknown`. A `rise` or `fall` of 0 counts as 1.
     pub fn new(rise: u32, fall: u32) -> Self {
-        Self { rise: rise.max(1), fall: fall.max(1), state: State::Unknown, number: None }
+        Self {
+            rise: rise.max(1),
+            fall: fall.max(1),
+            state: State::Unknown,
+            number: None,
+        }
     }
 
     /// Records one result. Returns whether the verdict changed.
@@ -50,17 +55,30 @@ impl Health {
         self.state = match (&self.state, success) {
             (State::Unknown | State::Up { .. }, true) => State::Up { failures: 0 },
             (State::Unknown | State::Down { .. }, false) => State::Down { successes: 0 },
-            (State::Up { failures }, false) if failures + 1 >= self.fall => State::Down { successes: 0 },
-            (State::Up { failures }, false) => State::Up { failures: failures + 1 },
-            (State::Down { successes }, true) if successes + 1 >= self.rise => State::Up { failures: 0 },
-            (State::Down { successes }, true) => State::Down { successes: successes + 1 },
+            (State::Up { failures }, false) if failures + 1 >= self.fall => {
+                State::Down { successes: 0 }
+            }
+            (State::Up { failures }, false) => State::Up {
+                failures: failures + 1,
+            },
+            (State::Down { successes }, true) if successes + 1 >= self.rise => {
+                State::Up { failures: 0 }
+            }
+            (State::Down { successes }, true) => State::Down {
+                successes: successes + 1,
+            },
         };
         self.verdict() != before
     }
 
     /// Whether one more such result would leave the state as it is.
     pub(super) fn is_steady(&self, success: bool) -> bool {
-        self.state == if success { State::Up { failures: 0 } } else { State::Down { successes: 0 } }
+        self.state
+            == if success {
+                State::Up { failures: 0 }
+            } else {
+                State::Down { successes: 0 }
+            }
     }
 
     /// Changes `rise` and `fall`. The verdict and the current run of results stay.
@@ -80,7 +98,11 @@ impl Health {
 
     /// How many of the `rise` successes are there. 0 unless the verdict is `Down`.
     pub(super) fn successes(&self) -> u32 {
-        if let State::Down { successes } = self.state { successes } else { 0 }
+        if let State::Down { successes } = self.state {
+            successes
+        } else {
+            0
+        }
     }
 
     /// The current verdict.
@@ -104,9 +126,13 @@ pub struct CheckResult {
 
 impl From<Option<bool>> for CheckResult {
     fn from(is_healthy: Option<bool>) -> Self {
-        let verdict =
-            is_healthy.map_or(Verdict::Unknown, |is_up| if is_up { Verdict::Up } else { Verdict::Down });
-        Self { verdict, number: None }
+        let verdict = is_healthy.map_or(Verdict::Unknown, |is_up| {
+            if is_up { Verdict::Up } else { Verdict::Down }
+        });
+        Self {
+            verdict,
+            number: None,
+        }
     }
 }
 
@@ -114,7 +140,8 @@ impl From<Option<bool>> for CheckResult {
 mod tests {
     use super::*;
 
-    /// Takes results as a string of `+` and `-`, returns the verdict after each one as `?`, `U` or `D`.
+    /// Takes results as a string of `+` and `-`, returns the verdict after each one as `?`, `U` or
+    /// `D`.
     fn verdicts(rise: u32, fall: u32, results: &str) -> String {
         let mut health = Health::new(rise, fall);
         results
@@ -143,7 +170,11 @@ mod tests {
             (0, 0, "+-+-", "UDUD"), // 0 counts as 1
             (3, 3, "+---+++", "UUUDDDU"),
         ] {
-            assert_eq!(verdicts(rise, fall, results), expected, "rise {rise}, fall {fall}: {results}");
+            assert_eq!(
+                verdicts(rise, fall, results),
+                expected,
+                "rise {rise}, fall {fall}: {results}"
+            );
         }
     }
 

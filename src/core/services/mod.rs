@@ -1,8 +1,9 @@
-//! The services of this node and their backends: which backends may receive connections, and whether a service is
-//! healthy.
+//! The services of this node and their backends: which backends may receive connections, and
+//! whether a service is healthy.
 //!
-//! A *round* of health checks is complete when every backend has been checked since its start. A node needs a complete
-//! round before it may hold VIPs: after its start, and after its network has failed.
+//! A *round* of health checks is complete when every backend has been checked since its start. A
+//! node needs a complete round before it may hold VIPs: after its start, and after its network has
+//! failed.
 
 mod backend;
 mod endpoint;
@@ -38,7 +39,8 @@ pub struct Service {
     listening: bool,
     /// The service has listened since the start of the node.
     has_listened: bool,
-    /// Whether the service was healthy before the last reload. This counts until the new backends have been checked.
+    /// Whether the service was healthy before the last reload. This counts until the new backends
+    /// have been checked.
     healthy_before_reload: Option<bool>,
     /// When a health check last reached a usable backend.
     reached_at: Option<Time>,
@@ -60,7 +62,8 @@ pub(crate) enum Loss {
     None,
     /// Operators have taken all backends out of use, for all nodes.
     ByOperator,
-    /// Clients' connections have ejected the last backend, and the checks that follow have not ended.
+    /// Clients' connections have ejected the last backend, and the checks that follow have not
+    /// ended.
     Suspected,
     /// All backends are down or have failed these checks, or the service doesn't listen.
     Certain,
@@ -69,24 +72,39 @@ pub(crate) enum Loss {
 impl Service {
     /// A service that does not listen yet, with unchecked backends.
     pub fn new(settings: &ServiceSettings) -> Self {
-        let mut service = Self { id: settings.id, name: settings.name.clone(), ..Self::default() };
-        service.set_backends(settings.backends.iter().map(Backend::new).collect(), settings);
+        let mut service = Self {
+            id: settings.id,
+            name: settings.name.clone(),
+            ..Self::default()
+        };
+        service.set_backends(
+            settings.backends.iter().map(Backend::new).collect(),
+            settings,
+        );
         service
     }
 
-    /// A service that a reload adds to a running node. With `round_complete` the node does not wait for its checks.
+    /// A service that a reload adds to a running node. With `round_complete` the node does not wait
+    /// for its checks.
     pub fn added(settings: &ServiceSettings, listening: bool, round_complete: bool) -> Self {
-        let mut service = Self { listening, has_listened: listening, ..Self::new(settings) };
+        let mut service = Self {
+            listening,
+            has_listened: listening,
+            ..Self::new(settings)
+        };
         service.change_backends(|backend| backend.set_round_complete(round_complete));
         service
     }
 
-    /// Applies new settings. Backends keep their state, except those that have another address. A complete round of health
-    /// checks stays complete.
+    /// Applies new settings. Backends keep their state, except those that have another address. A
+    /// complete round of health checks stays complete.
     fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let (healthy, round_complete) = (self.is_healthy(), self.is_round_complete());
         let before = Arc::unwrap_or_clone(std::mem::take(&mut self.backends));
-        let mut before: BTreeMap<_, _> = before.into_iter().map(|backend| (backend.id(), backend)).collect();
+        let mut before: BTreeMap<_, _> = before
+            .into_iter()
+            .map(|backend| (backend.id(), backend))
+            .collect();
         let backends = settings.backends.iter().map(|new| {
             let mut backend = before.remove(&new.id).unwrap_or_else(|| {
                 let mut backend = Backend::new(new);
@@ -97,22 +115,32 @@ impl Service {
             backend
         });
         self.set_backends(backends.collect(), settings);
-        Self { healthy_before_reload: healthy, ..self }
+        Self {
+            healthy_before_reload: healthy,
+            ..self
+        }
     }
 
     fn set_backends(&mut self, backends: Vec<Backend>, settings: &ServiceSettings) {
-        self.check_interval =
-            settings.backends.iter().map(|one| one.check_interval).max().unwrap_or_default();
+        self.check_interval = settings
+            .backends
+            .iter()
+            .map(|one| one.check_interval)
+            .max()
+            .unwrap_or_default();
         self.backends = Arc::new(backends);
         self.count_backends();
     }
 
     fn count_backends(&mut self) {
         self.tally = Tally::default();
-        self.backends.iter().for_each(|backend| self.tally.add(backend));
+        self.backends
+            .iter()
+            .for_each(|backend| self.tally.add(backend));
     }
 
-    /// Changes the backend at `position`. Every change goes through here, so that the tally stays true.
+    /// Changes the backend at `position`. Every change goes through here, so that the tally stays
+    /// true.
     fn change_backend<T>(&mut self, position: usize, change: impl FnOnce(&mut Backend) -> T) -> T {
         let backend = &mut Arc::make_mut(&mut self.backends)[position];
         self.tally.remove(backend);
@@ -151,8 +179,8 @@ impl Service {
         self.listening
     }
 
-    /// Records another member's verdicts, in the file's order. Returns the backends with a new verdict that differs from
-    /// this node's.
+    /// Records another member's verdicts, in the file's order. Returns the backends with a new
+    /// verdict that differs from this node's.
     pub fn record_views(&mut self, member: MemberId, verdicts: &[Verdict]) -> Vec<BackendId> {
         let mut differing = Vec::new();
         for (backend, verdict) in Arc::make_mut(&mut self.backends).iter_mut().zip(verdicts) {
@@ -175,11 +203,15 @@ impl Service {
         self.tally.up_and_ready
     }
 
-    /// Whether another member reaches a backend that operators have not taken out of use. `None` if it has no results.
+    /// Whether another member reaches a backend that operators have not taken out of use. `None` if
+    /// it has no results.
     pub fn is_reached_by(&self, member: MemberId) -> Option<bool> {
         let verdict = |backend: &Backend| backend.views.get(member);
         let is_reached = |b: &Backend| b.admin() == AdminState::Ready && verdict(b) == Verdict::Up;
-        let has_results = self.backends.iter().any(|backend| verdict(backend) != Verdict::Unknown);
+        let has_results = self
+            .backends
+            .iter()
+            .any(|backend| verdict(backend) != Verdict::Unknown);
         has_results.then(|| self.backends.iter().any(is_reached))
     }
 
@@ -201,12 +233,17 @@ impl Service {
         if self.tally.usable > 0 {
             return Some(true);
         }
-        if self.tally.unchecked > 0 { self.healthy_before_reload } else { Some(false) }
+        if self.tally.unchecked > 0 {
+            self.healthy_before_reload
+        } else {
+            Some(false)
+        }
     }
 
     /// Whether this node has lost all backends of the service.
     pub(crate) fn loss(&self) -> Loss {
-        let has_failed = |backend: &Backend| backend.admin() == AdminState::Ready && backend.has_failed();
+        let has_failed =
+            |backend: &Backend| backend.admin() == AdminState::Ready && backend.has_failed();
         if self.is_healthy() != Some(false) || !self.has_listened {
             Loss::None
         } else if !self.listening {
@@ -220,8 +257,8 @@ impl Service {
         }
     }
 
-    /// Records the result of a health check of one address of the backend at `position`. Returns the verdicts before and after
-    /// if the backend's use changes.
+    /// Records the result of a health check of one address of the backend at `position`. Returns
+    /// the verdicts before and after if the backend's use changes.
     pub(crate) fn record_check(
         &mut self,
         position: usize,
@@ -233,7 +270,9 @@ impl Service {
         self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
         if !self.backends[position].is_unchanged_by(address, success) {
-            change = self.change_backend(position, |backend| backend.record_check(address, success, me, at));
+            change = self.change_backend(position, |backend| {
+                backend.record_check(address, success, me, at)
+            });
         }
         if success && self.backends[position].is_usable() {
             self.reached_at = self.reached_at.max(Some(at));
@@ -347,7 +386,11 @@ mod tests {
         assert!(service.is_round_complete());
         service.start_round();
         assert!(!service.is_round_complete());
-        assert_eq!(service.is_healthy(), Some(true), "a new round keeps the verdicts");
+        assert_eq!(
+            service.is_healthy(),
+            Some(true),
+            "a new round keeps the verdicts"
+        );
     }
 
     #[test]
@@ -355,8 +398,15 @@ mod tests {
         let mut service = service(2);
         service.check(0, true);
         service.check(1, true);
-        assert_eq!(service.set_first(AdminState::Drain), Some(AdminChange::Pools));
-        assert_eq!(service.set_first(AdminState::Drain), None, "nothing changes");
+        assert_eq!(
+            service.set_first(AdminState::Drain),
+            Some(AdminChange::Pools)
+        );
+        assert_eq!(
+            service.set_first(AdminState::Drain),
+            None,
+            "nothing changes"
+        );
         assert!(!service.backends()[0].is_usable());
         service.check(0, false);
         service.set_first(AdminState::Ready);
@@ -367,25 +417,40 @@ mod tests {
     fn after_maintenance_the_health_of_a_backend_is_unknown_until_its_first_check() {
         let mut service = service(1);
         service.check(0, true);
-        assert_eq!(service.set_first(AdminState::Maint), Some(AdminChange::PauseChecks));
-        assert!(service.check(0, true).is_none(), "a check that began earlier doesn't count");
+        assert_eq!(
+            service.set_first(AdminState::Maint),
+            Some(AdminChange::PauseChecks)
+        );
+        assert!(
+            service.check(0, true).is_none(),
+            "a check that began earlier doesn't count"
+        );
         assert!(!service.eject(0), "nor does a failed connection");
         assert!(!service.backends()[0].has_failed());
-        assert_eq!(service.set_first(AdminState::Ready), Some(AdminChange::ResumeChecks));
+        assert_eq!(
+            service.set_first(AdminState::Ready),
+            Some(AdminChange::ResumeChecks)
+        );
         assert_eq!(service.backends()[0].verdict(), Verdict::Unknown);
         assert!(!service.backends()[0].is_usable());
         service.check(0, true);
-        assert!(service.backends()[0].is_usable(), "the first result decides");
+        assert!(
+            service.backends()[0].is_usable(),
+            "the first result decides"
+        );
     }
 
     #[test]
-    fn the_shortcuts_for_repeated_results_and_the_tally_agree_with_the_backend_after_any_six_events() {
+    fn the_shortcuts_for_repeated_results_and_the_tally_agree_with_the_backend_after_any_six_events()
+     {
         for mut events in 0..6_u32.pow(6) {
             let mut service = service(1);
             let mut plain = service.backends[0].clone();
             for _ in 0..6 {
                 let change = |backend: &mut Backend| match events % 6 {
-                    0 | 1 => _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO),
+                    0 | 1 => {
+                        _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO)
+                    }
                     2 => _ = backend.eject(ADDRESS),
                     3 => backend.set_round_complete(false),
                     4 => _ = backend.apply_override(AdminState::Maint, None, ME),
@@ -398,7 +463,10 @@ mod tests {
                 }
                 let mut tally = Tally::default();
                 tally.add(&plain);
-                assert_eq!((service.tally, service.backends[0].verdict()), (tally, plain.verdict()));
+                assert_eq!(
+                    (service.tally, service.backends[0].verdict()),
+                    (tally, plain.verdict())
+                );
                 events /= 6;
             }
         }
@@ -410,8 +478,15 @@ mod tests {
         service.check(0, true);
         service.check(1, true);
         let other = MemberId(2);
-        assert_eq!(service.record_views(other, &[Verdict::Up, Verdict::Down]), [BackendId(1)]);
-        assert!(service.record_views(other, &[Verdict::Up, Verdict::Down]).is_empty());
+        assert_eq!(
+            service.record_views(other, &[Verdict::Up, Verdict::Down]),
+            [BackendId(1)]
+        );
+        assert!(
+            service
+                .record_views(other, &[Verdict::Up, Verdict::Down])
+                .is_empty()
+        );
         assert_eq!(service.count_reached(), 2);
         assert_eq!(service.backends()[1].views().agreed(), Verdict::Up);
         service.remove_views(other);

@@ -1,4 +1,5 @@
-//! All services and checks of a node: the effects of their results, of other nodes' views and of operator overrides.
+//! All services and checks of a node: the effects of their results, of other nodes' views and of
+//! operator overrides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -46,7 +47,9 @@ impl Positions {
         for (at, service) in list.iter().enumerate() {
             positions.services.insert(service.id(), at);
             let backends = service.backends().iter().enumerate();
-            positions.backends.extend(backends.map(|(position, backend)| (backend.id(), (at, position))));
+            positions
+                .backends
+                .extend(backends.map(|(position, backend)| (backend.id(), (at, position))));
         }
         Arc::new(positions)
     }
@@ -54,7 +57,10 @@ impl Positions {
 
 impl Services {
     pub(crate) fn new(settings: &Settings) -> Self {
-        let checks = settings.checks.iter().map(|check| (check.id, Health::new(check.rise, check.fall)));
+        let checks = settings
+            .checks
+            .iter()
+            .map(|check| (check.id, Health::new(check.rise, check.fall)));
         let list: Vec<_> = settings.services.iter().map(Service::new).collect();
         Self {
             me: settings.me,
@@ -70,15 +76,25 @@ impl Services {
         // The saved state of an old daemon has none of these.
         (self.me, self.positions) = (settings.me, Positions::of(&self.list));
         self.list.iter_mut().for_each(Service::count_backends);
-        let tracked = settings.vips.iter().flat_map(|vip| &vip.track).map(|(tracked, _)| *tracked);
+        let tracked = settings
+            .vips
+            .iter()
+            .flat_map(|vip| &vip.track)
+            .map(|(tracked, _)| *tracked);
         let is_new = |tracked: &Tracked| match tracked {
             Tracked::Service(id) => self.get(*id).is_none(),
             Tracked::Check(id) => !self.checks.contains_key(id),
         };
-        self.added = tracked.filter(|tracked| is_new(tracked) || self.added.contains(tracked)).collect();
+        self.added = tracked
+            .filter(|tracked| is_new(tracked) || self.added.contains(tracked))
+            .collect();
         // The driver opens the listeners of a new service before the reload.
         let (listening, round_complete) = (self.are_listening(), self.is_round_complete());
-        let mut before: BTreeMap<_, _> = self.list.drain(..).map(|service| (service.id(), service)).collect();
+        let mut before: BTreeMap<_, _> = self
+            .list
+            .drain(..)
+            .map(|service| (service.id(), service))
+            .collect();
         for settings in &settings.services {
             self.list.push(match before.remove(&settings.id) {
                 Some(service) => service.reloaded(settings, self.me),
@@ -104,7 +120,8 @@ impl Services {
         let me = self.me;
         report(
             id,
-            self.change_backend(id, |backend| backend.resolve(name, addresses, me)).flatten(),
+            self.change_backend(id, |backend| backend.resolve(name, addresses, me))
+                .flatten(),
             effects,
         );
     }
@@ -117,10 +134,16 @@ impl Services {
         now: Time,
         effects: &mut Effects,
     ) {
-        let Some(&(service, position)) = self.positions.backends.get(&id) else { return };
+        let Some(&(service, position)) = self.positions.backends.get(&id) else {
+            return;
+        };
         let service = &mut self.list[service];
         let tally = service.tally;
-        report(id, service.record_check(position, address, success, self.me, now), effects);
+        report(
+            id,
+            service.record_check(position, address, success, self.me, now),
+            effects,
+        );
         effects.wakes_all_vips |= service.tally != tally;
     }
 
@@ -132,28 +155,46 @@ impl Services {
         effects: &mut Effects,
     ) {
         let me = self.me;
-        report(id, self.change_backend(id, |backend| backend.advise(address, advice, me)).flatten(), effects);
+        report(
+            id,
+            self.change_backend(id, |backend| backend.advise(address, advice, me))
+                .flatten(),
+            effects,
+        );
     }
 
-    /// Ejects an address after a failed connection. A health check at once shows whether it is down.
+    /// Ejects an address after a failed connection. A health check at once shows whether it is
+    /// down.
     ///
-    /// Only a holder has clients. So when they have ejected the last backend, the others are checked again, as the other nodes do then.
+    /// Only a holder has clients. So when they have ejected the last backend, the others are
+    /// checked again, as the other nodes do then.
     pub(crate) fn eject(&mut self, id: BackendId, address: SocketAddr, effects: &mut Effects) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             effects.push(Output::PoolsChanged);
             let mut checked = BTreeSet::from([id]);
-            let service = self.list.iter_mut().find(|service| service.backend(id).is_some());
+            let service = self
+                .list
+                .iter_mut()
+                .find(|service| service.backend(id).is_some());
             if let Some(lost) = service.filter(|service| service.is_healthy() == Some(false)) {
                 checked.extend(
-                    lost.backends().iter().filter(|one| one.verdict() == Verdict::Up).map(Backend::id),
+                    lost.backends()
+                        .iter()
+                        .filter(|one| one.verdict() == Verdict::Up)
+                        .map(Backend::id),
                 );
                 lost.awaited_checks.clone_from(&checked);
             }
-            effects.outputs.extend(checked.into_iter().map(|backend| Output::CheckBackend { backend }));
+            effects.outputs.extend(
+                checked
+                    .into_iter()
+                    .map(|backend| Output::CheckBackend { backend }),
+            );
         }
     }
 
-    /// Records another member's verdicts. Where they differ from this node's, the backend is checked at once.
+    /// Records another member's verdicts. Where they differ from this node's, the backend is
+    /// checked at once.
     pub(crate) fn record_views(
         &mut self,
         member: MemberId,
@@ -161,10 +202,16 @@ impl Services {
         verdicts: &[Verdict],
         effects: &mut Effects,
     ) {
-        let Some(service) = self.get_mut(id) else { return };
+        let Some(service) = self.get_mut(id) else {
+            return;
+        };
         let differing = service.record_views(member, verdicts);
         effects.revision += 1;
-        effects.outputs.extend(differing.into_iter().map(|backend| Output::CheckBackend { backend }));
+        effects.outputs.extend(
+            differing
+                .into_iter()
+                .map(|backend| Output::CheckBackend { backend }),
+        );
     }
 
     /// Records the result of a `[[check]]`, with the number in its file if it reads one.
@@ -183,13 +230,18 @@ impl Services {
         }
     }
 
-    /// Continues the slow starts of addresses that are up again, and orders the checks that are due.
+    /// Continues the slow starts of addresses that are up again, and orders the checks that are
+    /// due.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
         if std::mem::take(&mut self.is_check_due) {
             self.check_now(|_| true, effects);
         }
         if self.slow_start_deadline().is_some_and(|at| at <= now) {
-            for service in self.list.iter_mut().filter(|service| service.tally.starting_slowly > 0) {
+            for service in self
+                .list
+                .iter_mut()
+                .filter(|service| service.tally.starting_slowly > 0)
+            {
                 service.change_backends(|backend| _ = backend.continue_slow_start(now));
             }
             effects.push(Output::PoolsChanged);
@@ -197,8 +249,14 @@ impl Services {
     }
 
     pub(crate) fn slow_start_deadline(&self) -> Option<Time> {
-        let starting = self.list.iter().filter(|service| service.tally.starting_slowly > 0);
-        starting.flat_map(Service::backends).filter_map(Backend::slow_start_deadline).min()
+        let starting = self
+            .list
+            .iter()
+            .filter(|service| service.tally.starting_slowly > 0);
+        starting
+            .flat_map(Service::backends)
+            .filter_map(Backend::slow_start_deadline)
+            .min()
     }
 
     /// Checks all backends with the next decision: once, also if each of many VIPs asks for it.
@@ -208,9 +266,16 @@ impl Services {
 
     /// Checks the backends of the selected services at once.
     pub(crate) fn check_now(&self, is_selected: impl Fn(ServiceId) -> bool, effects: &mut Effects) {
-        let backends =
-            self.list.iter().filter(|service| is_selected(service.id())).flat_map(Service::backends);
-        effects.outputs.extend(backends.map(|backend| Output::CheckBackend { backend: backend.id() }));
+        let backends = self
+            .list
+            .iter()
+            .filter(|service| is_selected(service.id()))
+            .flat_map(Service::backends);
+        effects
+            .outputs
+            .extend(backends.map(|backend| Output::CheckBackend {
+                backend: backend.id(),
+            }));
     }
 
     /// Checks every backend at once. This node isn't ready before all results are there.
@@ -219,16 +284,26 @@ impl Services {
         self.check_now(|_| true, effects);
     }
 
-    pub(crate) fn apply_overrides(&mut self, overrides: &Overrides, now: Time, effects: &mut Effects) {
+    pub(crate) fn apply_overrides(
+        &mut self,
+        overrides: &Overrides,
+        now: Time,
+        effects: &mut Effects,
+    ) {
         for service in &mut self.list {
             let name = service.name.clone();
             service.change_backends(|backend| {
                 let (admin, weight) = overrides.backend(&name, backend.name(), now);
-                let Some(change) = backend.apply_override(admin, weight, self.me) else { return };
+                let Some(change) = backend.apply_override(admin, weight, self.me) else {
+                    return;
+                };
                 effects.push(Output::PoolsChanged);
                 if change != AdminChange::Pools {
                     let pause = change == AdminChange::PauseChecks;
-                    effects.push(Output::PauseHealthChecks { backend: backend.id(), pause });
+                    effects.push(Output::PauseHealthChecks {
+                        backend: backend.id(),
+                        pause,
+                    });
                 }
             });
         }
@@ -236,7 +311,8 @@ impl Services {
 
     /// Whether a backend is reached, or there is none.
     pub(crate) fn reaches_backend(&self) -> bool {
-        self.positions.backends.is_empty() || self.list.iter().any(|service| service.tally.reached > 0)
+        self.positions.backends.is_empty()
+            || self.list.iter().any(|service| service.tally.reached > 0)
     }
 
     /// Whether a backend is down or ejected.
@@ -246,8 +322,13 @@ impl Services {
 
     /// See [`Backend::has_unconfirmed_difference`].
     pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
-        let unconfirmed = self.list.iter().filter(|service| service.tally.unconfirmed > 0);
-        unconfirmed.flat_map(Service::backends).any(|backend| backend.has_unconfirmed_difference(member))
+        let unconfirmed = self
+            .list
+            .iter()
+            .filter(|service| service.tally.unconfirmed > 0);
+        unconfirmed
+            .flat_map(Service::backends)
+            .any(|backend| backend.has_unconfirmed_difference(member))
     }
 
     pub(crate) fn are_listening(&self) -> bool {
@@ -256,7 +337,10 @@ impl Services {
 
     /// How many services have a usable backend.
     pub(crate) fn count_usable(&self) -> u16 {
-        let usable = self.list.iter().filter(|service| service.is_healthy() == Some(true));
+        let usable = self
+            .list
+            .iter()
+            .filter(|service| service.is_healthy() == Some(true));
         u16::try_from(usable.count()).unwrap_or(u16::MAX)
     }
 
@@ -265,7 +349,10 @@ impl Services {
     }
 
     pub(crate) fn check_result(&self, id: CheckId) -> CheckResult {
-        let result = |check: &Health| CheckResult { verdict: check.verdict(), number: check.number };
+        let result = |check: &Health| CheckResult {
+            verdict: check.verdict(),
+            number: check.number,
+        };
         self.checks.get(&id).map(result).unwrap_or_default()
     }
 
@@ -304,7 +391,11 @@ impl Services {
         Some((&self.list[service], &self.list[service].backends[position]))
     }
 
-    fn change_backend<T>(&mut self, id: BackendId, change: impl FnOnce(&mut Backend) -> T) -> Option<T> {
+    fn change_backend<T>(
+        &mut self,
+        id: BackendId,
+        change: impl FnOnce(&mut Backend) -> T,
+    ) -> Option<T> {
         let (service, position) = *self.positions.backends.get(&id)?;
         Some(self.list[service].change_backend(position, change))
     }

@@ -48,8 +48,13 @@ impl Tally {
             ),
             (&mut self.awaited, !backend.is_round_complete()),
             (&mut self.unconfirmed, !backend.is_confirmed()),
-            (&mut self.starting_slowly, backend.slow_start_deadline().is_some()),
+            (
+                &mut self.starting_slowly,
+                backend.slow_start_deadline().is_some(),
+            ),
         ];
-        counts.into_iter().filter_map(|(count, applies)| applies.then_some(count))
+        counts
+            .into_iter()
+            .filter_map(|(count, applies)| applies.then_some(count))
     }
 }

@@ -1,8 +1,10 @@
 //! A VIP that has left this node, while clients are still connected through it.
 //!
-//! These connections continue until they end, or until their `drain_timeout` is over: that of their service, or for *local programs*, such as
-//! a web server on the node, that of the VIP. The guard keeps the addresses for them, and the ring passes their packets on. With
-//! `active = "all"` a candidate keeps the addresses, and the time of its services begins when it isn't eligible any more.
+//! These connections continue until they end, or until their `drain_timeout` is over: that of their
+//! service, or for *local programs*, such as a web server on the node, that of the VIP. The guard
+//! keeps the addresses for them, and the ring passes their packets on. With `active = "all"` a
+//! candidate keeps the addresses, and the time of its services begins when it isn't eligible any
+//! more.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,18 +23,22 @@ use crate::transition::{Cause, Verdict};
 
 /// The time between two counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// The same right after a cut. Until the new holder has announced the VIP, the clients connect to this node again.
+/// The same right after a cut. Until the new holder has announced the VIP, the clients connect to
+/// this node again.
 const CUT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a VIP without a successor keeps its addresses after a failed check, at least, so that the resets can leave.
+/// How long a VIP without a successor keeps its addresses after a failed check, at least, so that
+/// the resets can leave.
 const RESET_TIME: Duration = Duration::from_millis(300);
 
 /// The draining of one VIP.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Draining {
     pub(super) since: Time,
-    /// After a release that was not planned: when the draining ends, unless this node has joined the ring of a new holder.
+    /// After a release that was not planned: when the draining ends, unless this node has joined
+    /// the ring of a new holder.
     pub(super) ends_at: Option<Time>,
-    /// The services whose `drain_timeout` is over, or whose one writer is another backend on the holder.
+    /// The services whose `drain_timeout` is over, or whose one writer is another backend on the
+    /// holder.
     expired: BTreeSet<ServiceId>,
     /// When the connections of all services were cut.
     services_cut_at: Option<Time>,
@@ -50,10 +56,15 @@ pub(super) struct Draining {
 
 impl Draining {
     pub(super) fn new(since: Time) -> Self {
-        Self { since, counted_at: since, ..Self::default() }
+        Self {
+            since,
+            counted_at: since,
+            ..Self::default()
+        }
     }
 
-    /// The draining after a release that was not planned, if it needs one. `obstacle` is why this node isn't eligible.
+    /// The draining after a release that was not planned, if it needs one. `obstacle` is why this
+    /// node isn't eligible.
     pub(super) fn unplanned(
         vip: &VipSettings,
         obstacle: Option<Cause>,
@@ -65,7 +76,10 @@ impl Draining {
             _ if has_failed_check(vip, None, context) => RESET_TIME,
             _ => return None,
         };
-        Some(Self { ends_at: Some(context.now + time), ..Self::new(context.now) })
+        Some(Self {
+            ends_at: Some(context.now + time),
+            ..Self::new(context.now)
+        })
     }
 
     pub(super) fn record_count(&mut self, connections: u64) {
@@ -73,7 +87,8 @@ impl Draining {
         self.has_reset_programs = self.programs_cut_at.is_some();
     }
 
-    /// Cuts the connections whose time is over, and counts the rest. Returns whether the draining has ended. `cause` is that of the release.
+    /// Cuts the connections whose time is over, and counts the rest. Returns whether the draining
+    /// has ended. `cause` is that of the release.
     pub(super) fn update(
         &mut self,
         vip: &VipSettings,
@@ -89,7 +104,8 @@ impl Draining {
         {
             (self.programs_cut_at, self.counted_at, self.is_empty) = (Some(now), Time::ZERO, false);
         }
-        if self.services_cut_at.is_none() && (is_stopping || self.cut_expired(vip, holder, context, outputs))
+        if self.services_cut_at.is_none()
+            && (is_stopping || self.cut_expired(vip, holder, context, outputs))
         {
             (self.services_cut_at, self.counted_at, self.is_empty) = (Some(now), Time::ZERO, false);
         }
@@ -98,14 +114,23 @@ impl Draining {
         }
         let cut_at = self.services_cut_at.max(self.programs_cut_at);
         let is_cutting = cut_at.is_some_and(|at| now.since(at) < ARP_CONVERGENCE);
-        if now.since(self.counted_at) >= if is_cutting { CUT_INTERVAL } else { COUNT_INTERVAL } {
+        if now.since(self.counted_at)
+            >= if is_cutting {
+                CUT_INTERVAL
+            } else {
+                COUNT_INTERVAL
+            }
+        {
             (self.counted_at, self.is_empty) = (now, false);
             // Also the connections of services that a reload has removed.
-            outputs
-                .extend(self.services_cut_at.map(|_| Output::CutConnections { vip: vip.id, service: None }));
+            outputs.extend(self.services_cut_at.map(|_| Output::CutConnections {
+                vip: vip.id,
+                service: None,
+            }));
             let reset = match self.programs_cut_at {
                 Some(_) => Reset::All,
-                // Without connections the draining ends at its first count. Clients of the holder on this node then continue.
+                // Without connections the draining ends at its first count. Clients of the holder
+                // on this node then continue.
                 None if self.connections > 0 => Reset::Stranded,
                 None => Reset::Nothing,
             };
@@ -116,13 +141,18 @@ impl Draining {
 
     fn has_ended(&self, now: Time) -> bool {
         // Until all clients send to the new holder, new connections can begin.
-        let is_finished =
-            self.is_empty && (self.services_cut_at.is_some() || now.since(self.since) >= ARP_CONVERGENCE);
+        let is_finished = self.is_empty
+            && (self.services_cut_at.is_some() || now.since(self.since) >= ARP_CONVERGENCE);
         // If a worker hangs, no count arrives.
-        let cut_at = self.services_cut_at.zip(self.programs_cut_at).map(|(first, second)| first.max(second));
+        let cut_at = self
+            .services_cut_at
+            .zip(self.programs_cut_at)
+            .map(|(first, second)| first.max(second));
         // A reset can't leave without the addresses, and a busy guard is late.
         let awaits_resets = !self.has_reset_programs
-            && self.programs_cut_at.is_some_and(|at| now.since(at) <= COUNT_INTERVAL * 2);
+            && self
+                .programs_cut_at
+                .is_some_and(|at| now.since(at) <= COUNT_INTERVAL * 2);
         is_finished
             || cut_at.is_some_and(|at| now.since(at) > COUNT_INTERVAL * 2)
             || self.ends_at.is_some_and(|at| now >= at) && !awaits_resets
@@ -147,13 +177,17 @@ impl Draining {
         });
         let expired: BTreeSet<ServiceId> = over.map(|(settings, _)| settings.id).collect();
         let new = expired.difference(&self.expired);
-        outputs.extend(new.map(|service| Output::CutConnections { vip: vip.id, service: Some(*service) }));
+        outputs.extend(new.map(|service| Output::CutConnections {
+            vip: vip.id,
+            service: Some(*service),
+        }));
         self.expired = expired;
         self.expired.len() == node.settings.services.len()
     }
 }
 
-/// Whether the connections of local programs have to end, after a release at `since` for this cause.
+/// Whether the connections of local programs have to end, after a release at `since` for this
+/// cause.
 pub(super) fn are_programs_over(
     vip: &VipSettings,
     since: Time,
@@ -163,7 +197,8 @@ pub(super) fn are_programs_over(
     context.now.since(since) >= vip.drain_timeout || has_failed_check(vip, cause, context)
 }
 
-/// Whether this node may be a former primary: a tracked check fails that is required, or whose weight may have caused the release.
+/// Whether this node may be a former primary: a tracked check fails that is required, or whose
+/// weight may have caused the release.
 fn has_failed_check(vip: &VipSettings, cause: Option<Cause>, context: &Context<'_>) -> bool {
     let counts_weights =
         cause.is_some_and(|cause| !matches!(cause, Cause::Moved | Cause::Drain | Cause::Shutdown));
@@ -176,23 +211,29 @@ fn has_failed_check(vip: &VipSettings, cause: Option<Cause>, context: &Context<'
         };
         has_failed && (counts_weights || contribution == Contribution::Ineligible)
     };
-    vip.track.iter().any(|(tracked, weight)| matches!(tracked, Tracked::Check(_)) && fails(*tracked, *weight))
+    vip.track
+        .iter()
+        .any(|(tracked, weight)| matches!(tracked, Tracked::Check(_)) && fails(*tracked, *weight))
 }
 
-/// Whether a service with one writer has another one on `holder` than on this node. `false` while either is unknown.
+/// Whether a service with one writer has another one on `holder` than on this node. `false` while
+/// either is unknown.
 fn has_other_writer(settings: &ServiceSettings, service: &Service, holder: MemberId) -> bool {
     let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
         let has = |group: &[_], wanted| {
             let mut backends = group.iter().filter_map(|id| service.backend(*id));
-            backends.any(|backend| backend.admin() == AdminState::Ready && verdict(backend) == wanted)
+            backends
+                .any(|backend| backend.admin() == AdminState::Ready && verdict(backend) == wanted)
         };
         let mut groups = settings.writers.iter().enumerate();
         let (index, group) =
             groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
         has(group, Verdict::Up).then_some(index)
     };
-    let (own, theirs) =
-        (group_in_use(&Backend::verdict), group_in_use(&|backend| backend.views().get(holder)));
+    let (own, theirs) = (
+        group_in_use(&Backend::verdict),
+        group_in_use(&|backend| backend.views().get(holder)),
+    );
     own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
 }
 
@@ -211,8 +252,14 @@ mod tests {
             address: BackendAddress::Fixed(address),
             ..BackendSettings::default()
         };
-        let several = ServiceSettings { backends: ids.map(backend).into(), ..ServiceSettings::default() };
-        let one = ServiceSettings { writers: ids.map(|id| vec![id]).into(), ..several.clone() };
+        let several = ServiceSettings {
+            backends: ids.map(backend).into(),
+            ..ServiceSettings::default()
+        };
+        let one = ServiceSettings {
+            writers: ids.map(|id| vec![id]).into(),
+            ..several.clone()
+        };
         for (settings, verdicts, expected) in [
             (&one, [Up, Up, Up], true),
             (&one, [Down, Down, Up], true),
@@ -226,7 +273,11 @@ mod tests {
                 service.record_check(position, Some(address), success, me, Time::ZERO);
             }
             service.record_views(holder, &verdicts);
-            assert_eq!(has_other_writer(settings, &service, holder), expected, "{verdicts:?}");
+            assert_eq!(
+                has_other_writer(settings, &service, holder),
+                expected,
+                "{verdicts:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! One VIP on this node. It passes the results of the policy to the election, and those of the election to the ring and the draining.
+//! One VIP on this node. It passes the results of the policy to the election, and those of the
+//! election to the ring and the draining.
 //!
 //! ```text
 //!   policy ── eligibility, rank, hand-over ──> election ── release ──> draining ──> ring
@@ -28,8 +29,8 @@ use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::{Cause, VipState};
 
-/// Each VIP is decided at least this often. Two moves have no deadline, and can be this late: that of a spread VIP, and that after failed
-/// path checks if no successor was ready at first.
+/// Each VIP is decided at least this often. Two moves have no deadline, and can be this late: that
+/// of a spread VIP, and that after failed path checks if no successor was ready at first.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One VIP on this node.
@@ -54,7 +55,8 @@ pub struct VipInstance {
     announcement: Option<bool>,
     /// Actions for the driver. The core takes them after each call.
     pub(super) outputs: Vec<Output>,
-    /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends it.
+    /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends
+    /// it.
     pub(super) resignation: Option<Resignation>,
 }
 
@@ -103,11 +105,17 @@ impl VipInstance {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
-        (self.membership, self.draining) = (saved.membership, saved.draining_since.map(Draining::new));
+        (self.membership, self.draining) =
+            (saved.membership, saved.draining_since.map(Draining::new));
     }
 
     pub(super) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
-        let Context { now, me, members, node } = *context;
+        let Context {
+            now,
+            me,
+            members,
+            node,
+        } = *context;
         Situation {
             now,
             vip: self.id(),
@@ -122,27 +130,43 @@ impl VipInstance {
         }
     }
 
-    /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so that equal nodes hold equally many.
+    /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so
+    /// that equal nodes hold equally many.
     pub(super) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
         let term = self.is_holding().then_some(self.term());
-        self.outputs.extend(self.candidate.update(self.state(), term, context));
+        self.outputs
+            .extend(self.candidate.update(self.state(), term, context));
         self.in_election(context, Election::update);
         self.objection = None;
         if self.is_holding() {
             let held_for = self.election.held_for(context.now);
-            match policy::decide(&self.candidate, self.term(), held_for, rebalance_target, context) {
+            match policy::decide(
+                &self.candidate,
+                self.term(),
+                held_for,
+                rebalance_target,
+                context,
+            ) {
                 Decision::Keep(objection) => self.objection = objection,
                 Decision::HandOver(successor, cause) => {
                     if let Some(to) = successor {
                         self.candidate.record_hand_over(to, cause, context);
                     }
-                    self.in_election(context, |election, _| election.release(successor, cause, context.now));
+                    self.in_election(context, |election, _| {
+                        election.release(successor, cause, context.now)
+                    });
                 }
             }
         }
         self.update_draining(context);
         let (role, holder) = (self.role(context), self.holder(context));
-        self.membership.update(&self.candidate.settings, role, holder, context, &mut self.outputs);
+        self.membership.update(
+            &self.candidate.settings,
+            role,
+            holder,
+            context,
+            &mut self.outputs,
+        );
         self.reset_stranded_clients();
         // After the ring, which has to include a second holder before its clients come here.
         if let Some(restart) = self.announcement.take().filter(|_| self.is_holding()) {
@@ -162,10 +186,17 @@ impl VipInstance {
             match action {
                 Action::Order(order) => self.order(order),
                 Action::Release { drain } => self.release(drain, context),
-                Action::Query(to) => self.outputs.push(Output::Send { to, message: Message::Query }),
+                Action::Query(to) => self.outputs.push(Output::Send {
+                    to,
+                    message: Message::Query,
+                }),
                 Action::Resign(successor) => {
-                    self.resignation =
-                        Some(Resignation { id: 0, vip: self.id(), term: self.term(), successor });
+                    self.resignation = Some(Resignation {
+                        id: 0,
+                        vip: self.id(),
+                        term: self.term(),
+                        successor,
+                    });
                 }
                 Action::Transition(transition) => {
                     if transition.to == VipState::Active {
@@ -185,44 +216,74 @@ impl VipInstance {
         self.outputs.push(Output::Order(self.id(), order));
     }
 
-    /// Orders the guard to remove the addresses from the interface. Connections continue if that is planned, or if they are draining already.
+    /// Orders the guard to remove the addresses from the interface. Connections continue if that is
+    /// planned, or if they are draining already.
     fn release(&mut self, is_planned: bool, context: &Context<'_>) {
         if is_planned || self.keeps_addresses() {
-            self.draining.get_or_insert_with(|| Draining::new(context.now));
+            self.draining
+                .get_or_insert_with(|| Draining::new(context.now));
         } else if self.state() == VipState::Active && !self.is_draining() {
             self.draining = Draining::unplanned(self.settings(), self.candidate.obstacle, context);
         }
-        self.order(VipOrder::Release { drain: self.is_draining() });
+        self.order(VipOrder::Release {
+            drain: self.is_draining(),
+        });
     }
 
     fn update_draining(&mut self, context: &Context<'_>) {
-        // R16: a node that has the addresses gets no ICMP reply from them, so it can't tell forged ARP replies from a holder's.
+        // R16: a node that has the addresses gets no ICMP reply from them, so it can't tell forged
+        // ARP replies from a holder's.
         let now = context.now;
-        self.attempting_since = self.election.is_attempting().then(|| self.attempting_since.unwrap_or(now));
-        if self.attempting_since.is_some_and(|since| now.since(since) >= context.node.timing.stale_time()) {
+        self.attempting_since = self
+            .election
+            .is_attempting()
+            .then(|| self.attempting_since.unwrap_or(now));
+        if self
+            .attempting_since
+            .is_some_and(|since| now.since(since) >= context.node.timing.stale_time())
+        {
             if !self.election.is_acquiring() && self.draining.take().is_some() {
                 self.order(VipOrder::Release { drain: false });
             }
             return;
         }
-        if self.settings().is_all_active && self.membership.take_request(self.role(context), context.now) {
+        if self.settings().is_all_active
+            && self
+                .membership
+                .take_request(self.role(context), context.now)
+        {
             self.release(true, context);
         }
         let (holder, keeps_addresses) = (self.holder(context), self.keeps_addresses());
         // The end of the draining would cancel the order for the hold.
-        let Some(draining) = self.draining.as_mut().filter(|_| !self.election.is_acquiring()) else { return };
-        let Candidate { settings: vip, obstacle, .. } = &self.candidate;
-        if holder.is_some_and(|holder| holder != context.me) && !obstacle.is_some_and(Cause::is_network_fault)
+        let Some(draining) = self
+            .draining
+            .as_mut()
+            .filter(|_| !self.election.is_acquiring())
+        else {
+            return;
+        };
+        let Candidate {
+            settings: vip,
+            obstacle,
+            ..
+        } = &self.candidate;
+        if holder.is_some_and(|holder| holder != context.me)
+            && !obstacle.is_some_and(Cause::is_network_fault)
         {
             draining.ends_at = None;
         }
         if keeps_addresses {
             *draining = Draining::new(context.now);
             // Only the holder gets the clients of local programs, unless a router spreads them.
-            let is_over =
-                |(at, cause): &mut _| !vip.is_routed && are_programs_over(vip, *at, Some(*cause), context);
+            let is_over = |(at, cause): &mut _| {
+                !vip.is_routed && are_programs_over(vip, *at, Some(*cause), context)
+            };
             if self.released.take_if(is_over).is_some() {
-                self.outputs.push(Output::CountConnections { vip: vip.id, reset: Reset::All });
+                self.outputs.push(Output::CountConnections {
+                    vip: vip.id,
+                    reset: Reset::All,
+                });
             }
         } else if draining.update(
             vip,
@@ -236,12 +297,16 @@ impl VipInstance {
         }
     }
 
-    /// Resets the stranded clients when the addresses are here to stay. If a silent holder returns instead, these clients continue.
+    /// Resets the stranded clients when the addresses are here to stay. If a silent holder returns
+    /// instead, these clients continue.
     fn reset_stranded_clients(&mut self) {
         let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_draining();
         let is_due = has_addresses && (self.has_reset_stranded || !self.membership.awaits_holder);
         if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
-            self.outputs.push(Output::CountConnections { vip: self.id(), reset: Reset::Stranded });
+            self.outputs.push(Output::CountConnections {
+                vip: self.id(),
+                reset: Reset::Stranded,
+            });
         }
     }
 
@@ -258,39 +323,64 @@ impl VipInstance {
         self.candidate.record_lost_addresses(cause, context.now);
         // The reason of the loss may have arrived since the last decision.
         self.candidate.update_obstacle(context);
-        self.in_election(context, |election, situation| election.hold_ended(cause, situation));
+        self.in_election(context, |election, situation| {
+            election.hold_ended(cause, situation)
+        });
     }
 
-    /// The guard has sent the probe that was requested at `requested_at`. The machines `senders` have just probed the address themselves.
-    pub(super) fn address_probed(&mut self, requested_at: Time, senders: &[Mac], context: &Context<'_>) {
-        self.in_election(context, |election, situation| election.probe_confirmed(requested_at, situation));
+    /// The guard has sent the probe that was requested at `requested_at`. The machines `senders`
+    /// have just probed the address themselves.
+    pub(super) fn address_probed(
+        &mut self,
+        requested_at: Time,
+        senders: &[Mac],
+        context: &Context<'_>,
+    ) {
+        self.in_election(context, |election, situation| {
+            election.probe_confirmed(requested_at, situation)
+        });
         for mac in senders {
-            if self.in_election(context, |election, situation| election.address_probed_by(*mac, situation)) {
-                return self.outputs.push(Output::Conflict { vip: self.id(), by: Claimant::Address(*mac) });
+            if self.in_election(context, |election, situation| {
+                election.address_probed_by(*mac, situation)
+            }) {
+                return self.outputs.push(Output::Conflict {
+                    vip: self.id(),
+                    by: Claimant::Address(*mac),
+                });
             }
         }
     }
 
     /// Another machine has answered a probe for the address, or has announced it.
     pub(super) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
-        self.in_election(context, |election, situation| election.address_answered(mac, by_ip, situation));
+        self.in_election(context, |election, situation| {
+            election.address_answered(mac, by_ip, situation)
+        });
         if self.is_holding() && self.is_offered {
-            self.in_election(context, |election, _| election.release(None, Cause::Moved, context.now));
+            self.in_election(context, |election, _| {
+                election.release(None, Cause::Moved, context.now)
+            });
         } else if self.is_holding()
             || self.election.is_attempting() && !context.members.is_member_mac(self.id(), mac)
         {
-            self.outputs.push(Output::Conflict { vip: self.id(), by: Claimant::Address(mac) });
+            self.outputs.push(Output::Conflict {
+                vip: self.id(),
+                by: Claimant::Address(mac),
+            });
             self.announce(false);
         }
     }
 
-    /// Clients may send to another machine. If this node holds the VIP after the next decision, it announces that.
+    /// Clients may send to another machine. If this node holds the VIP after the next decision, it
+    /// announces that.
     pub(super) fn announce(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
     pub(super) fn record_count(&mut self, connections: u64) {
-        self.draining.iter_mut().for_each(|draining| draining.record_count(connections));
+        self.draining
+            .iter_mut()
+            .for_each(|draining| draining.record_count(connections));
     }
 
     /// The kernel doesn't allow the VIP to drain.
@@ -340,8 +430,8 @@ impl VipInstance {
         self.election.term()
     }
 
-    /// When the guard removes the addresses unless the hold is renewed. `None` if this node doesn't hold the VIP, or
-    /// is releasing it.
+    /// When the guard removes the addresses unless the hold is renewed. `None` if this node doesn't
+    /// hold the VIP, or is releasing it.
     pub fn hold_until(&self) -> Option<Time> {
         self.election.hold().map(|(_, until)| until)
     }
@@ -356,7 +446,8 @@ impl VipInstance {
         self.election.holder(&self.situation(context))
     }
 
-    /// Whether this node keeps the addresses although it doesn't hold the VIP, because all candidates serve it.
+    /// Whether this node keeps the addresses although it doesn't hold the VIP, because all
+    /// candidates serve it.
     pub fn keeps_addresses(&self) -> bool {
         self.settings().is_all_active && self.candidate.obstacle.is_none()
     }
@@ -366,9 +457,13 @@ impl VipInstance {
         self.draining.is_some()
     }
 
-    /// The open connections through this node, by the latest count, while the VIP drains here after a move.
+    /// The open connections through this node, by the latest count, while the VIP drains here after
+    /// a move.
     pub fn draining_connections(&self) -> Option<u64> {
-        self.draining.as_ref().filter(|_| !self.keeps_addresses()).map(|draining| draining.connections)
+        self.draining
+            .as_ref()
+            .filter(|_| !self.keeps_addresses())
+            .map(|draining| draining.connections)
     }
 
     /// This node's place in the ring.
@@ -378,10 +473,13 @@ impl VipInstance {
 
     /// How the guard spreads new connections. `None` unless all candidates serve the VIP.
     pub fn shares(&self) -> Option<&Shares> {
-        self.settings().is_all_active.then_some(&self.membership.shares)
+        self.settings()
+            .is_all_active
+            .then_some(&self.membership.shares)
     }
 
-    /// The nodes that get new connections, this one included. Empty unless all candidates serve the VIP.
+    /// The nodes that get new connections, this one included. Empty unless all candidates serve the
+    /// VIP.
     pub fn serving_nodes(&self) -> &[MemberId] {
         &self.membership.serving
     }
@@ -422,8 +520,9 @@ impl VipInstance {
         &self.candidate.damping
     }
 
-    /// Set if this node has handed the VIP over because it failed the path checks. It then doesn't take the VIP back by itself.
-    /// If it has to hold the VIP again, the failure stays unresolved until a check succeeds.
+    /// Set if this node has handed the VIP over because it failed the path checks. It then doesn't
+    /// take the VIP back by itself. If it has to hold the VIP again, the failure stays unresolved
+    /// until a check succeeds.
     pub fn path_failure(&self) -> Option<PathFailure> {
         self.candidate.path.failure
     }
@@ -433,8 +532,8 @@ impl VipInstance {
         self.candidate.hold_down_at(now).is_some()
     }
 
-    /// Whether no other node waits for this node's advertisements: it neither holds nor claims the VIP.
-    /// A ring of all nodes needs to know soon that one of them is dead.
+    /// Whether no other node waits for this node's advertisements: it neither holds nor claims the
+    /// VIP. A ring of all nodes needs to know soon that one of them is dead.
     pub(super) fn is_passive(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_attempting()
@@ -445,7 +544,10 @@ impl VipInstance {
     pub(super) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let (own, rank) = (&self.candidate, self.candidate.rank(context));
         let holder = election::holder(context.members, self.id(), context.now);
-        let reported_holder = holder.map(|(member, _, vip)| Holder { member, term: vip.term });
+        let reported_holder = holder.map(|(member, _, vip)| Holder {
+            member,
+            term: vip.term,
+        });
         VipAdvertisement {
             vip: self.id(),
             state: self.election.advertised_state(context.now),
@@ -476,16 +578,34 @@ impl VipInstance {
 
     /// The parts of an advertisement that the other nodes have to receive at once when they change.
     pub(super) fn advertised_summary(&self) -> impl PartialEq + use<> {
-        let Self { candidate, election, .. } = self;
+        let Self {
+            candidate,
+            election,
+            ..
+        } = self;
         (
-            (self.state(), election.claims(), election.claimed_at(), election.is_address_answered()),
-            (candidate.candidacy, candidate.restraint, self.objection.map(|objection| objection.reason)),
+            (
+                self.state(),
+                election.claims(),
+                election.claimed_at(),
+                election.is_address_answered(),
+            ),
+            (
+                candidate.candidacy,
+                candidate.restraint,
+                self.objection.map(|objection| objection.reason),
+            ),
             (self.is_in_ring(), self.membership.serves),
-            (candidate.reach.neighbour.is_some(), candidate.path.failure, candidate.shortfall()),
+            (
+                candidate.reach.neighbour.is_some(),
+                candidate.path.failure,
+                candidate.shortfall(),
+            ),
         )
     }
 
-    /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now` if the state isn't stable.
+    /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now`
+    /// if the state isn't stable.
     pub(super) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
@@ -504,9 +624,13 @@ impl VipInstance {
 
     /// When [`VipInstance::update`] is due even if nothing happens.
     pub(super) fn deadline(&self, now: Time) -> Option<Time> {
-        [self.election.deadline(), self.candidate.deadline(now), self.membership.deadline]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.election.deadline(),
+            self.candidate.deadline(now),
+            self.membership.deadline,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }

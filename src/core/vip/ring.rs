@@ -1,20 +1,23 @@
 //! The nodes that have connections of one VIP, and those that get new ones.
 //!
-//! The *ring* consists of all nodes whose kernels accept the VIP's packets: the holder, old holders with open connections, and with
-//! `active = "all"` each candidate. A node passes a packet of a connection that it doesn't have to the next one, in the order of the
-//! MAC addresses. After a full circle the first node decides: it accepts a SYN cookie, or answers with a reset.
+//! The *ring* consists of all nodes whose kernels accept the VIP's packets: the holder, old holders
+//! with open connections, and with `active = "all"` each candidate. A node passes a packet of a
+//! connection that it doesn't have to the next one, in the order of the MAC addresses. After a full
+//! circle the first node decides: it accepts a SYN cookie, or answers with a reset.
 //!
-//! With `active = "all"` those members of the ring that *serve* have equal shares of the new connections.
+//! With `active = "all"` those members of the ring that *serve* have equal shares of the new
+//! connections.
 //!
 //! ```text
 //!   candidate ──> in the ring ──> serves ──> in the ring, while connections are open ──> outside
 //! ```
 //!
-//! Each node derives the ring from the advertisements, so the views can differ for a moment. Then a packet can miss its node. So
-//! a node is *in doubt* around each change that it can't be sure of, and drops such packets instead of resetting their connections.
+//! Each node derives the ring from the advertisements, so the views can differ for a moment. Then a
+//! packet can miss its node. So a node is *in doubt* around each change that it can't be sure of,
+//! and drops such packets instead of resetting their connections.
 //!
-//! A holder that was replaced because it fell silent stays in the ring for its `hang_timeout`. If only its network has paused, its
-//! connections continue.
+//! A holder that was replaced because it fell silent stays in the ring for its `hang_timeout`. If
+//! only its network has paused, its connections continue.
 
 use std::time::Duration;
 
@@ -31,9 +34,11 @@ use crate::timing::HOLD_RENEWAL;
 
 /// After this many of its intervals of silence, the others doubt that a member is alive.
 const DOUBT_INTERVALS: u32 = 2;
-/// After this many, the ring goes past it. One interval later than the doubt, so that all nodes doubt by then.
+/// After this many, the ring goes past it. One interval later than the doubt, so that all nodes
+/// doubt by then.
 const SKIP_INTERVALS: u32 = 3;
-/// The connections of a silent member aren't reset for this time, or for its `hang_timeout`, and for a second more.
+/// The connections of a silent member aren't reset for this time, or for its `hang_timeout`, and
+/// for a second more.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(3);
 const LATE_RETURN: Duration = Duration::from_secs(1);
 /// A node serves after it has been in the ring for this many intervals, so that the others know it.
@@ -92,13 +97,17 @@ pub(super) struct Role {
 }
 
 impl Membership {
-    /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses now.
+    /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses
+    /// now.
     pub(super) fn take_request(&mut self, role: Role, now: Time) -> bool {
         if role.holds || !role.is_candidate {
             self.requested_at = None;
             return false;
         }
-        let is_due = !role.is_draining && self.requested_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+        let is_due = !role.is_draining
+            && self
+                .requested_at
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
         if is_due {
             self.requested_at = Some(now);
         }
@@ -109,7 +118,9 @@ impl Membership {
     pub(crate) fn record_pause(&mut self, late: Duration, context: &Context<'_>) {
         let interval = context.node.timing.interval;
         if late >= interval && !self.others.is_empty() {
-            self.doubts_until = self.doubts_until.max(context.now + interval * SKIP_INTERVALS);
+            self.doubts_until = self
+                .doubts_until
+                .max(context.now + interval * SKIP_INTERVALS);
         }
     }
 
@@ -126,21 +137,43 @@ impl Membership {
         let is_member = role.holds || role.is_draining;
         self.joined_at = is_member.then(|| self.joined_at.unwrap_or(now));
         (self.deadline, self.awaits_holder) = (None, false);
-        let others =
-            if is_member || vip.is_all_active { self.others(vip.id, role, context) } else { Vec::new() };
+        let others = if is_member || vip.is_all_active {
+            self.others(vip.id, role, context)
+        } else {
+            Vec::new()
+        };
 
-        let ring = if is_member { self.ring_with(role.mac, &others, context) } else { self.leave() };
+        let ring = if is_member {
+            self.ring_with(role.mac, &others, context)
+        } else {
+            self.leave()
+        };
         if std::mem::replace(&mut self.ring, ring) != ring {
             outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
         }
 
-        let others: Vec<_> =
-            others.into_iter().filter(|other| !other.is_skipped && other.vip.serves).collect();
+        let others: Vec<_> = others
+            .into_iter()
+            .filter(|other| !other.is_skipped && other.vip.serves)
+            .collect();
         self.serves = vip.is_all_active && self.may_serve(vip, role, others.is_empty(), context);
-        self.serving = others.iter().map(|other| other.id).chain(self.serves.then_some(context.me)).collect();
-        let macs = others.iter().map(|other| other.vip.mac).chain(self.serves.then_some(role.mac));
+        self.serving = others
+            .iter()
+            .map(|other| other.id)
+            .chain(self.serves.then_some(context.me))
+            .collect();
+        let macs = others
+            .iter()
+            .map(|other| other.vip.mac)
+            .chain(self.serves.then_some(role.mac));
         let shares = if vip.is_all_active {
-            shares(vip, macs, holder.filter(|_| role.is_draining), ring, context)
+            shares(
+                vip,
+                macs,
+                holder.filter(|_| role.is_draining),
+                ring,
+                context,
+            )
         } else {
             Shares::default()
         };
@@ -154,24 +187,34 @@ impl Membership {
     /// The other members, and those whose silence has begun recently.
     fn others<'a>(&mut self, vip: VipId, role: Role, context: &Context<'a>) -> Vec<Other<'a>> {
         let (now, members) = (context.now, context.members);
-        let holders =
-            members.holders(vip).filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_draining));
-        let in_ring = members.has_ring(vip).then(|| members.advertising(vip).filter(|(.., vip)| vip.in_ring));
+        let holders = members
+            .holders(vip)
+            .filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_draining));
+        let in_ring = members
+            .has_ring(vip)
+            .then(|| members.advertising(vip).filter(|(.., vip)| vip.in_ring));
         let mut others = Vec::new();
-        for (id, member, vip) in
-            holders.chain(in_ring.into_iter().flatten()).filter(|(_, member, _)| !member.is_confirmed_dead())
+        for (id, member, vip) in holders
+            .chain(in_ring.into_iter().flatten())
+            .filter(|(_, member, _)| !member.is_confirmed_dead())
         {
             let advertisement = member.advertisement();
             let timeout = advertisement.hang_timeout.max(SHORTEST_TIMEOUT) + LATE_RETURN;
             let doubt_after = advertisement.interval * DOUBT_INTERVALS;
             let skip_after = advertisement.interval * SKIP_INTERVALS;
-            // A holder that has advertised since this one's takeover is a second one, and will drain its connections.
+            // A holder that has advertised since this one's takeover is a second one, and will
+            // drain its connections.
             let is_replaced = role.holds
                 && !vip.in_ring
-                && role.held_since.is_none_or(|since| member.advertised_at() < since);
+                && role
+                    .held_since
+                    .is_none_or(|since| member.advertised_at() < since);
             // A pause can begin just before an advertisement, and end just after one.
-            let silence =
-                if is_replaced { advertisement.hang_timeout + doubt_after } else { skip_after + timeout };
+            let silence = if is_replaced {
+                advertisement.hang_timeout + doubt_after
+            } else {
+                skip_after + timeout
+            };
             let given_up_at = member.last_seen_at() + silence;
             if now >= given_up_at {
                 continue;
@@ -198,14 +241,22 @@ impl Membership {
         // A silent node that is in no other's way stays. Perhaps only its daemon is late.
         let skips = others.iter().any(|other| !other.is_skipped);
         let members = others.iter().filter(|other| !(skips && other.is_skipped));
-        let macs: Vec<Mac> = members.map(|other| other.vip.mac).filter(|mac| *mac != own).collect();
+        let macs: Vec<Mac> = members
+            .map(|other| other.vip.mac)
+            .filter(|mac| *mac != own)
+            .collect();
         // Other nodes may not know a new member yet.
         if macs.iter().any(|mac| !self.others.contains(mac)) {
             self.doubts_until = self.doubts_until.max(now + context.node.timing.interval);
         }
         self.wake_at(Some(self.doubts_until).filter(|until| now < *until));
         self.others = macs;
-        let Some(next) = self.others.iter().copied().min_by_key(|mac| (*mac < own, *mac)) else {
+        let Some(next) = self
+            .others
+            .iter()
+            .copied()
+            .min_by_key(|mac| (*mac < own, *mac))
+        else {
             return Ring::default();
         };
         Ring {
@@ -221,11 +272,22 @@ impl Membership {
     }
 
     /// `is_alone`: no other node serves.
-    fn may_serve(&mut self, vip: &VipSettings, role: Role, is_alone: bool, context: &Context<'_>) -> bool {
-        let Context { now, node, members, .. } = *context;
-        let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else { return false };
+    fn may_serve(
+        &mut self,
+        vip: &VipSettings,
+        role: Role,
+        is_alone: bool,
+        context: &Context<'_>,
+    ) -> bool {
+        let Context {
+            now, node, members, ..
+        } = *context;
+        let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else {
+            return false;
+        };
         if role.holds {
-            // A failed check leaves no VIP without a node. A holder announces its route in any case.
+            // A failed check leaves no VIP without a node. A holder announces its route in any
+            // case.
             return is_alone || vip.is_routed || !role.is_worse;
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
@@ -237,15 +299,26 @@ impl Membership {
             && is_reached
             && !role.is_worse
             && (self.serves || !role.is_doubted)
-            && node.quorum.as_ref().is_none_or(|quorum| has_majority(quorum.needed(now)))
+            && node
+                .quorum
+                .as_ref()
+                .is_none_or(|quorum| has_majority(quorum.needed(now)))
     }
 
-    /// The guard announces the route only for as long as a hold lasts, so the route of a hung daemon ends.
-    fn update_route(&mut self, vip: &VipSettings, context: &Context<'_>, outputs: &mut Vec<Output>) {
+    /// The guard announces the route only for as long as a hold lasts, so the route of a hung
+    /// daemon ends.
+    fn update_route(
+        &mut self,
+        vip: &VipSettings,
+        context: &Context<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
         let timing = context.node.timing;
         let until = (vip.is_routed && self.serves).then(|| context.now + timing.hold());
         let is_due = match (self.routed_until, until) {
-            (Some(before), Some(until)) => until.since(before) >= timing.interval.min(HOLD_RENEWAL) / 2,
+            (Some(before), Some(until)) => {
+                until.since(before) >= timing.interval.min(HOLD_RENEWAL) / 2
+            }
             (before, until) => before != until,
         };
         if is_due {
@@ -267,7 +340,8 @@ struct Other<'a> {
     is_skipped: bool,
 }
 
-/// `serving` are the MAC addresses of the nodes with a share. `holder` is the node that spreads packets to this one.
+/// `serving` are the MAC addresses of the nodes with a share. `holder` is the node that spreads
+/// packets to this one.
 fn shares(
     vip: &VipSettings,
     serving: impl Iterator<Item = Mac>,
@@ -279,12 +353,22 @@ fn shares(
     let mut nodes: Vec<Mac> = serving.filter(|_| !vip.is_routed).collect();
     nodes.sort_unstable();
     let holder = holder.filter(|_| vip.checks_spreading);
-    let holder = holder.and_then(|id| context.members.advertised(id, vip.id)).map(|holder| holder.mac);
-    Shares { nodes, steps: ring.steps, holder }
+    let holder = holder
+        .and_then(|id| context.members.advertised(id, vip.id))
+        .map(|holder| holder.mac);
+    Shares {
+        nodes,
+        steps: ring.steps,
+        holder,
+    }
 }
 
-/// When any member last received an advertisement of `id`. A few lost datagrams on one way then change no ring.
+/// When any member last received an advertisement of `id`. A few lost datagrams on one way then
+/// change no ring.
 fn last_seen_by_others(id: MemberId, context: &Context<'_>) -> Time {
-    let receipts = context.members.iter().filter_map(|(_, member)| member.last_receipt_from(id));
+    let receipts = context
+        .members
+        .iter()
+        .filter_map(|(_, member)| member.last_receipt_from(id));
     receipts.max().unwrap_or(Time::ZERO)
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::guard::VipOrder;
 use crate::{
-    Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId, MemberState, Message,
-    Output, PreemptPolicy, ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings,
-    VipState, ideal_answer,
+    Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId,
+    MemberState, Message, Output, PreemptPolicy, ProbeMethod, Resignation, Settings, Time,
+    VipAdvertisement, VipId, VipSettings, VipState, ideal_answer,
 };
 
 const VIP: VipId = VipId(1);
@@ -85,7 +85,11 @@ impl Node {
             probes: Vec::new(),
             has_address: false,
         };
-        node.handle(Input::Link { vip: VIP, state: LinkState::Up, mac: MAC });
+        node.handle(Input::Link {
+            vip: VIP,
+            state: LinkState::Up,
+            mac: MAC,
+        });
         node
     }
 
@@ -98,9 +102,13 @@ impl Node {
         self.core.decide(self.now);
         while let Some(output) = self.core.poll_output() {
             let answer = match ideal_answer(&output) {
-                Some(Input::AddressProbed { vip, requested_at, .. }) => {
-                    Input::AddressProbed { vip, requested_at, competitors: self.probed_by.clone() }
-                }
+                Some(Input::AddressProbed {
+                    vip, requested_at, ..
+                }) => Input::AddressProbed {
+                    vip,
+                    requested_at,
+                    competitors: self.probed_by.clone(),
+                },
                 Some(answer) => {
                     self.has_address = matches!(answer, Input::Held { .. });
                     answer
@@ -110,7 +118,9 @@ impl Node {
             self.core.handle(answer, self.now);
             if let Output::Order(vip, VipOrder::Probe(target, _)) = output {
                 self.probes.push(target.is_broadcast);
-                let reply = self.answered_by.map(|(mac, by_ip)| Input::AddressAnswered { vip, mac, by_ip });
+                let reply =
+                    self.answered_by
+                        .map(|(mac, by_ip)| Input::AddressAnswered { vip, mac, by_ip });
                 if let Some(reply) = reply {
                     self.core.handle(reply, self.now);
                 }
@@ -128,7 +138,11 @@ impl Node {
     fn next_advertisement(&mut self) -> Option<Input> {
         let vip = self.other?;
         self.sequence += 1;
-        let last_seen = LastSeen { member: ME, address: address(ME), age: Duration::ZERO };
+        let last_seen = LastSeen {
+            member: ME,
+            address: address(ME),
+            age: Duration::ZERO,
+        };
         let advertisement = Advertisement {
             sequence: self.sequence,
             broadcast_sequence: Some(self.sequence),
@@ -153,7 +167,11 @@ impl Node {
     fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
-            if self.now.as_nanos().is_multiple_of(INTERVAL.as_nanos() as u64) {
+            if self
+                .now
+                .as_nanos()
+                .is_multiple_of(INTERVAL.as_nanos() as u64)
+            {
                 self.advertise();
             }
             if self.core.next_deadline(self.now) <= self.now {
@@ -178,8 +196,16 @@ impl Node {
 
     /// The other node's guard resigns because its daemon hangs.
     fn receive_guard_resignation(&mut self) {
-        let resignation = Resignation { id: 0, vip: VIP, term: 1, successor: None };
-        self.handle(Input::GuardResigned { of: OTHER, resignation });
+        let resignation = Resignation {
+            id: 0,
+            vip: VIP,
+            term: 1,
+            successor: None,
+        };
+        self.handle(Input::GuardResigned {
+            of: OTHER,
+            resignation,
+        });
     }
 }
 
@@ -201,7 +227,8 @@ fn time_beside(other: Option<VipAdvertisement>, probed_by: &[Mac]) -> Duration {
     node.time_until_active()
 }
 
-/// A backup whose holder has just sent its last advertisement. It has measured that no packets are lost.
+/// A backup whose holder has just sent its last advertisement. It has measured that no packets are
+/// lost.
 fn after_last_advertisement() -> Node {
     let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
     node.run_for(INTERVAL * 30 + STEP);
@@ -210,7 +237,8 @@ fn after_last_advertisement() -> Node {
 }
 
 #[test]
-fn a_silent_holder_gets_11_probes_of_which_the_last_3_are_broadcasts_and_one_that_resigned_gets_only_those() {
+fn a_silent_holder_gets_11_probes_of_which_the_last_3_are_broadcasts_and_one_that_resigned_gets_only_those()
+ {
     let mut node = after_last_advertisement();
     node.time_until_active();
     assert_eq!(node.probes, [&[false; 8][..], &[true; 3]].concat());
@@ -241,15 +269,28 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
     let lifetime = Node::new(None).core.timing().longest_lease().as_secs();
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, false), lifetime);
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, true), 10);
-    assert_eq!(time(after_last_advertisement(), HIGHER_MAC, true), 0, "a stranger is not the known holder");
-    assert_eq!(time(Node::new(None), HIGHER_MAC, true), 10, "without a known holder, a stranger counts");
+    assert_eq!(
+        time(after_last_advertisement(), HIGHER_MAC, true),
+        0,
+        "a stranger is not the known holder"
+    );
+    assert_eq!(
+        time(Node::new(None), HIGHER_MAC, true),
+        10,
+        "without a known holder, a stranger counts"
+    );
     let mut node = after_last_advertisement();
     node.receive_guard_resignation();
-    assert_eq!(time(node, LOWER_MAC, true), 0, "an address owner answers after its resignation");
+    assert_eq!(
+        time(node, LOWER_MAC, true),
+        0,
+        "an address owner answers after its resignation"
+    );
 }
 
 #[test]
-fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_can_see_that_they_are_forged() {
+fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_can_see_that_they_are_forged()
+ {
     let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
     node.core.vips[0].candidate.settings.is_all_active = true;
     node.run_for(INTERVAL * 30 + STEP);
@@ -259,7 +300,10 @@ fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_ca
     node.run_for(INTERVAL * 5);
     assert!(!node.core.vips()[0].is_draining());
     node.answered_by = Some((LOWER_MAC, false));
-    assert_eq!(node.time_until_active().as_secs(), node.core.timing().longest_lease().as_secs());
+    assert_eq!(
+        node.time_until_active().as_secs(),
+        node.core.timing().longest_lease().as_secs()
+    );
 }
 
 #[test]
@@ -268,7 +312,11 @@ fn only_the_confirmation_of_the_latest_probe_counts() {
     for _ in 0..4000 {
         node.now = node.now + STEP;
         node.core.handle(
-            Input::AddressProbed { vip: VIP, requested_at: Time::ZERO, competitors: Vec::new() },
+            Input::AddressProbed {
+                vip: VIP,
+                requested_at: Time::ZERO,
+                competitors: Vec::new(),
+            },
             node.now,
         );
     }
@@ -284,7 +332,10 @@ fn probes_from_lower_mac_addresses_delay_a_node_for_one_address_lifetime() {
     let forged: Vec<Mac> = (0..16).map(|last| Mac([0, 0, 0, 0, 0, last])).collect();
     let lifetime = Node::new(None).core.timing().longest_lease();
     for delayed in [time(&[HIGHER_MAC, LOWER_MAC]), time(&forged)] {
-        assert!((lifetime..lifetime + INTERVAL).contains(&delayed.saturating_sub(alone)), "{delayed:?}");
+        assert!(
+            (lifetime..lifetime + INTERVAL).contains(&delayed.saturating_sub(alone)),
+            "{delayed:?}"
+        );
     }
 }
 
@@ -300,9 +351,16 @@ fn an_address_that_another_program_removes_comes_back_at_once() {
     node.time_until_active();
     for removal in 1..=3 {
         node.has_address = false;
-        node.handle(Input::HoldLost { vip: VIP, cause: Cause::AddressRemoved });
+        node.handle(Input::HoldLost {
+            vip: VIP,
+            cause: Cause::AddressRemoved,
+        });
         node.run_for(STEP * 12);
-        assert_eq!(node.has_address, removal < 3, "the third removal within ten seconds is not the last one");
+        assert_eq!(
+            node.has_address,
+            removal < 3,
+            "the third removal within ten seconds is not the last one"
+        );
     }
     node.run_for(Duration::from_secs(25));
     assert_eq!(node.state(), VipState::Initialize);
@@ -315,7 +373,13 @@ fn a_removed_address_stays_away_if_another_node_holds_the_vip_by_now() {
     let mut node = Node::new(None);
     node.time_until_active();
     node.has_address = false;
-    node.core.record(Input::HoldLost { vip: VIP, cause: Cause::AddressRemoved }, node.now);
+    node.core.record(
+        Input::HoldLost {
+            vip: VIP,
+            cause: Cause::AddressRemoved,
+        },
+        node.now,
+    );
     node.other = Some(on_other_node(VipState::Active, 2));
     node.advertise();
     node.run_for(INTERVAL);
@@ -328,27 +392,57 @@ fn a_late_copy_of_a_guard_s_resignation_does_not_hide_a_daemon_that_works_again(
     let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
     node.run_for(INTERVAL * 5);
     node.receive_guard_resignation();
-    assert!(!node.core.members().get(OTHER).expect("a member").is_alive(node.now));
+    assert!(
+        !node
+            .core
+            .members()
+            .get(OTHER)
+            .expect("a member")
+            .is_alive(node.now)
+    );
     node.other = Some(on_other_node(VipState::Backup, 1));
     node.advertise();
     node.receive_guard_resignation();
-    assert!(node.core.members().get(OTHER).expect("a member").is_alive(node.now));
+    assert!(
+        node.core
+            .members()
+            .get(OTHER)
+            .expect("a member")
+            .is_alive(node.now)
+    );
 }
 
 #[test]
 fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
     let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
-    let state = |node: &Node| node.core.members().get(OTHER).expect("a member").state(node.now);
+    let state = |node: &Node| {
+        node.core
+            .members()
+            .get(OTHER)
+            .expect("a member")
+            .state(node.now)
+    };
     node.run_for(INTERVAL * 5);
     node.other = None;
     node.run_for(INTERVAL / 2 + STEP * 2);
-    assert_eq!((state(&node), node.core.holder(VIP, node.now)), (MemberState::Suspect, Some(OTHER)));
+    assert_eq!(
+        (state(&node), node.core.holder(VIP, node.now)),
+        (MemberState::Suspect, Some(OTHER))
+    );
     node.time_until_active();
-    node.handle(Input::Link { vip: VIP, state: LinkState::Down, mac: MAC });
-    assert_eq!((state(&node), node.core.holder(VIP, node.now)), (MemberState::Suspect, None));
+    node.handle(Input::Link {
+        vip: VIP,
+        state: LinkState::Down,
+        mac: MAC,
+    });
+    assert_eq!(
+        (state(&node), node.core.holder(VIP, node.now)),
+        (MemberState::Suspect, None)
+    );
 }
 
-/// Without the measured packet loss it would need many more probes, and a worse candidate would be faster.
+/// Without the measured packet loss it would need many more probes, and a worse candidate would be
+/// faster.
 #[test]
 fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
     let time = |is_replaced: bool| {
@@ -360,7 +454,11 @@ fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
             let state = node.core.save(node.now);
             let state = serde_json::to_string(&state).and_then(|json| serde_json::from_str(&json));
             node.core = Node::new(None).core;
-            node.core.restore(&state.expect("a saved state"), vec![(last, node.now)], node.now);
+            node.core.restore(
+                &state.expect("a saved state"),
+                vec![(last, node.now)],
+                node.now,
+            );
         }
         node.run_for(INTERVAL * 3);
         node.other = None;

@@ -1,5 +1,5 @@
-//! `tcp-request` rules about the addresses of clients. They become `allow`, `deny`, `accept_proxy` and
-//! `max_connections_per_source`.
+//! `tcp-request` rules about the addresses of clients. They become `allow`, `deny`, `accept_proxy`
+//! and `max_connections_per_source`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -21,11 +21,17 @@ enum Clients<'s> {
 }
 
 /// Converts the rules of one section. Returns all other lines.
-pub(super) fn read<'s>(lines: &[&'s Line], service: &mut Service, report: &mut Report) -> Vec<&'s Line> {
+pub(super) fn read<'s>(
+    lines: &[&'s Line],
+    service: &mut Service,
+    report: &mut Report,
+) -> Vec<&'s Line> {
     let lines = &reachable(lines, report)[..];
     let rules = |phase: &'static str, actions: &'static [&str]| {
         lines.iter().copied().filter(move |line| {
-            line.word(0) == "tcp-request" && line.word(1) == phase && actions.contains(&line.word(2))
+            line.word(0) == "tcp-request"
+                && line.word(1) == phase
+                && actions.contains(&line.word(2))
         })
     };
     let mut converted = Vec::new();
@@ -57,7 +63,10 @@ pub(super) fn read<'s>(lines: &[&'s Line], service: &mut Service, report: &mut R
                     let networks = in_both_families(&networks, service);
                     service.options.append(key::SERVICE_DENY, &networks)
                 }
-                _ => phase == "connection" && limit_per_client(rule, lines, service, report).is_some(),
+                _ => {
+                    phase == "connection"
+                        && limit_per_client(rule, lines, service, report).is_some()
+                }
             };
             if is_converted {
                 converted.push(rule);
@@ -69,7 +78,11 @@ pub(super) fn read<'s>(lines: &[&'s Line], service: &mut Service, report: &mut R
             converted.extend(used);
         }
     }
-    lines.iter().copied().filter(|line| converted.iter().all(|rule| rule.number != line.number)).collect()
+    lines
+        .iter()
+        .copied()
+        .filter(|line| converted.iter().all(|rule| rule.number != line.number))
+        .collect()
 }
 
 /// The lines without the rules that follow an unconditional `accept` of their phase.
@@ -90,8 +103,13 @@ fn reachable<'s>(lines: &[&'s Line], report: &mut Report) -> Vec<&'s Line> {
     lines
 }
 
-/// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.
-pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
+/// Sets a list of networks, unless another rule has set the option: the second list must not
+/// replace the first one.
+pub(super) fn set_networks(
+    option: Key<Vec<IpNet>>,
+    networks: &[&str],
+    service: &mut Service,
+) -> bool {
     let networks = in_both_families(networks, service);
     service.options.get(option).is_none() && service.options.set(option, list(networks))
 }
@@ -99,19 +117,37 @@ pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: 
 /// Adds the clients of the other address family that the networks match in haproxy.
 fn in_both_families(networks: &[&str], service: &Service) -> Vec<String> {
     // A PROXY header can name a client of any family.
-    let has_ipv6_clients = service.listen.iter().any(|listener| listener.address.is_ipv6())
+    let has_ipv6_clients = service
+        .listen
+        .iter()
+        .any(|listener| listener.address.is_ipv6())
         || service.options.get(key::SERVICE_ACCEPT_PROXY).is_some();
     let lacks_ipv6 = has_ipv6_clients && !networks.contains(&"::/0");
-    let ipv6 = networks.iter().filter(|_| lacks_ipv6).filter_map(|network| ipv6_parts(network)).flatten();
-    let added = networks.iter().filter_map(|network| ipv4_part(network)).chain(ipv6);
+    let ipv6 = networks
+        .iter()
+        .filter(|_| lacks_ipv6)
+        .filter_map(|network| ipv6_parts(network))
+        .flatten();
+    let added = networks
+        .iter()
+        .filter_map(|network| ipv4_part(network))
+        .chain(ipv6);
     let added = added.filter(|network| !networks.contains(&network.as_str()));
-    networks.iter().map(|network| (*network).to_owned()).chain(added).collect()
+    networks
+        .iter()
+        .map(|network| (*network).to_owned())
+        .chain(added)
+        .collect()
 }
 
-/// The IPv6 clients that an IPv4 network contains: haproxy 2.6 compares `::a.b.c.d` and 6to4 addresses (RFC 3056) as IPv4.
+/// The IPv6 clients that an IPv4 network contains: haproxy 2.6 compares `::a.b.c.d` and 6to4
+/// addresses (RFC 3056) as IPv4.
 fn ipv6_parts(network: &str) -> Option<[String; 2]> {
     let (address, length) = network.split_once('/').unwrap_or((network, "32"));
-    let (address, length) = (address.parse::<Ipv4Addr>().ok()?, u32::from(length.parse::<u8>().ok()?));
+    let (address, length) = (
+        address.parse::<Ipv4Addr>().ok()?,
+        u32::from(length.parse::<u8>().ok()?),
+    );
     let six_to_four = Ipv6Addr::from_bits(0x2002 << 112 | u128::from(address.to_bits()) << 80);
     Some([
         format!("{}/{}", address.to_ipv6_compatible(), 96 + length),
@@ -119,24 +155,41 @@ fn ipv6_parts(network: &str) -> Option<[String; 2]> {
     ])
 }
 
-/// The IPv4 clients that an IPv6 network contains: haproxy compares such a client as `::ffff:a.b.c.d`.
+/// The IPv4 clients that an IPv6 network contains: haproxy compares such a client as
+/// `::ffff:a.b.c.d`.
 fn ipv4_part(network: &str) -> Option<String> {
     let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().to_bits();
     let (address, length) = network.split_once('/').unwrap_or((network, "128"));
-    let (address, length) = (address.parse::<Ipv6Addr>().ok()?, length.parse::<u32>().ok()?);
+    let (address, length) = (
+        address.parse::<Ipv6Addr>().ok()?,
+        length.parse::<u32>().ok()?,
+    );
     let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
-    let start = address.to_ipv4_mapped().filter(|_| length > 96).unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let start = address
+        .to_ipv4_mapped()
+        .filter(|_| length > 96)
+        .unwrap_or(Ipv4Addr::UNSPECIFIED);
     overlaps.then(|| format!("{start}/{}", length.saturating_sub(96)))
 }
 
 /// Converts `reject if { src_conn_cur ge 100 }`. `None` if the rule is another one.
 ///
-/// chinthe counts the connections of each client address in one service. haproxy does that only with one `track-sc` rule for
-/// `src`, and a table that stores the count.
-fn limit_per_client(rule: &Line, lines: &[&Line], service: &mut Service, report: &mut Report) -> Option<()> {
+/// chinthe counts the connections of each client address in one service. haproxy does that only
+/// with one `track-sc` rule for `src`, and a table that stores the count.
+fn limit_per_client(
+    rule: &Line,
+    lines: &[&Line],
+    service: &mut Service,
+    report: &mut Report,
+) -> Option<()> {
     let words: Vec<&str> = rule.after(3).collect();
-    let ["if", "{", counter, operator @ ("ge" | "gt"), number, "}"] = words[..] else { return None };
-    let (name, arguments) = counter.trim_end_matches(')').split_once('(').unwrap_or((counter, ""));
+    let ["if", "{", counter, operator @ ("ge" | "gt"), number, "}"] = words[..] else {
+        return None;
+    };
+    let (name, arguments) = counter
+        .trim_end_matches(')')
+        .split_once('(')
+        .unwrap_or((counter, ""));
     let (slot, table) = match name {
         "src_conn_cur" => (None, arguments),
         "sc0_conn_cur" | "sc1_conn_cur" | "sc2_conn_cur" => (Some(&name[2..3]), arguments),
@@ -146,24 +199,39 @@ fn limit_per_client(rule: &Line, lines: &[&Line], service: &mut Service, report:
         }
         _ => return None,
     };
-    let is_tracking = |line: &&Line| line.word(0) == "tcp-request" && line.word(2).starts_with("track-sc");
+    let is_tracking =
+        |line: &&Line| line.word(0) == "tcp-request" && line.word(2).starts_with("track-sc");
     let tracking: Vec<&Line> = lines.iter().copied().filter(is_tracking).collect();
     let is_tracked_before = tracking.iter().any(|line| {
-        let is_same_slot = slot.is_none_or(|slot| line.word(2).strip_prefix("track-sc") == Some(slot));
+        let is_same_slot =
+            slot.is_none_or(|slot| line.word(2).strip_prefix("track-sc") == Some(slot));
         line.word(1) == "connection" && line.number < rule.number && is_same_slot
     });
     let includes_new = is_tracked_before || slot.is_some();
-    let limit = number.parse::<u32>().ok()?.saturating_add((operator == "gt").into());
+    let limit = number
+        .parse::<u32>()
+        .ok()?
+        .saturating_add((operator == "gt").into());
     let limit = limit.saturating_sub(includes_new.into());
     // Of several rules, the lowest limit counts.
     let known = service.options.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE);
-    let limit = known.and_then(|known| known.parse().ok()).map_or(limit, |known| limit.min(known));
-    service.options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit).then_some(())?;
+    let limit = known
+        .and_then(|known| known.parse().ok())
+        .map_or(limit, |known| limit.min(known));
+    service
+        .options
+        .set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit)
+        .then_some(())?;
     let stores_count = |line: &&Line| {
         line.word(0) == "stick-table"
-            && line.after(1).flat_map(|word| word.split(',')).any(|stored| stored == "conn_cur")
+            && line
+                .after(1)
+                .flat_map(|word| word.split(','))
+                .any(|stored| stored == "conn_cur")
     };
-    let difference = if !table.is_empty() || !matches!(tracking[..], [only] if only.after(3).eq(["src"])) {
+    let difference = if !table.is_empty()
+        || !matches!(tracking[..], [only] if only.after(3).eq(["src"]))
+    {
         "the limit per client counts all connections of an address to this service, unlike its `track-sc` rules"
     } else if slot.is_some() && !is_tracked_before {
         "the limit now applies; in haproxy it doesn't, because no `track-sc` rule fills this counter before"
@@ -199,11 +267,15 @@ fn allowed<'s>(rules: &[&'s Line], lines: &[&'s Line]) -> Option<(Vec<&'s str>, 
     None
 }
 
-/// Reads the condition behind the first `start` words. `None` if it tests more than the client's address.
+/// Reads the condition behind the first `start` words. `None` if it tests more than the client's
+/// address.
 fn clients<'s>(rule: &'s Line, start: usize, lines: &[&'s Line]) -> Option<Clients<'s>> {
     let mut words: Vec<&str> = Vec::new();
     for word in rule.after(start) {
-        words.extend(word.strip_prefix('!').map_or(["", word], |rest| ["!", rest]));
+        words.extend(
+            word.strip_prefix('!')
+                .map_or(["", word], |rest| ["!", rest]),
+        );
     }
     words.retain(|word| !word.is_empty());
     let (is_within, test) = match &words[..] {
@@ -215,8 +287,11 @@ fn clients<'s>(rule: &'s Line, start: usize, lines: &[&'s Line]) -> Option<Clien
     let networks = match test {
         ["{", "src", networks @ .., "}"] => networks.to_vec(),
         [name] => {
-            let acls: Vec<&Line> =
-                lines.iter().copied().filter(|line| line.word(0) == "acl" && line.word(1) == *name).collect();
+            let acls: Vec<&Line> = lines
+                .iter()
+                .copied()
+                .filter(|line| line.word(0) == "acl" && line.word(1) == *name)
+                .collect();
             if acls.is_empty() || acls.iter().any(|acl| acl.word(2) != "src") {
                 return None;
             }
@@ -224,5 +299,9 @@ fn clients<'s>(rule: &'s Line, start: usize, lines: &[&'s Line]) -> Option<Clien
         }
         _ => return None,
     };
-    Some(if is_within { Clients::Within(networks) } else { Clients::Outside(networks) })
+    Some(if is_within {
+        Clients::Within(networks)
+    } else {
+        Clients::Outside(networks)
+    })
 }

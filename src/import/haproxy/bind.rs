@@ -20,7 +20,10 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
     // Old files have the address in the header: `listen web 0.0.0.0:80`.
     let has_address = header.words.len() > 2 && header.word(2) != "from";
     let old_style = has_address.then_some((header, 2));
-    let binds = lines.iter().filter(|line| line.word(0) == "bind").map(|line| (*line, 1));
+    let binds = lines
+        .iter()
+        .filter(|line| line.word(0) == "bind")
+        .map(|line| (*line, 1));
     let (mut with_header, mut has_plain) = (Vec::new(), false);
     for (line, position) in old_style.into_iter().chain(binds) {
         let addresses = line.word(position);
@@ -41,12 +44,16 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
             report,
         );
         let has_others = addresses.contains([',', '-'])
-            || lines
-                .iter()
-                .any(|other| other.number != line.number && matches!(other.word(0), "bind" | "maxconn"));
+            || lines.iter().any(|other| {
+                other.number != line.number && matches!(other.word(0), "bind" | "maxconn")
+            });
         if has_others && options.remove(key::SERVICE_MAX_CONNECTIONS).is_some() {
-            let reason = "chinthe limits the connections of a whole service, not those of one address";
-            report.left_out(line.number, format!("`maxconn` of `bind {addresses}`: {reason}"));
+            let reason =
+                "chinthe limits the connections of a whole service, not those of one address";
+            report.left_out(
+                line.number,
+                format!("`maxconn` of `bind {addresses}`: {reason}"),
+            );
         }
         service.options.extend(options);
         for text in addresses.split(',').filter(|text| !text.is_empty()) {
@@ -55,8 +62,7 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
     }
     for (line, addresses) in with_header {
         if has_plain {
-            let reason =
-                "`accept_proxy` applies to all addresses of a service: write a second service for this one";
+            let reason = "`accept_proxy` applies to all addresses of a service: write a second service for this one";
             service.remark(
                 line,
                 Severity::Decide,
@@ -68,18 +74,28 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
             set_networks(key::SERVICE_ACCEPT_PROXY, &EVERYWHERE, service);
         }
     }
-    let explicit: Vec<SocketAddr> =
-        service.listen.iter().filter(|at| !at.is_implied).map(|at| at.address).collect();
+    let explicit: Vec<SocketAddr> = service
+        .listen
+        .iter()
+        .filter(|at| !at.is_implied)
+        .map(|at| at.address)
+        .collect();
     let mut seen = Vec::new();
     service.listen.retain(|listener| {
-        let is_repeated =
-            seen.contains(&listener.address) || listener.is_implied && explicit.contains(&listener.address);
+        let is_repeated = seen.contains(&listener.address)
+            || listener.is_implied && explicit.contains(&listener.address);
         seen.push(listener.address);
         !is_repeated
     });
 }
 
-fn add_addresses(text: &str, is_ipv6_only: bool, line: usize, service: &mut Service, report: &mut Report) {
+fn add_addresses(
+    text: &str,
+    is_ipv6_only: bool,
+    line: usize,
+    service: &mut Service,
+    report: &mut Report,
+) {
     let Some((host, first, last)) = split(text) else {
         report.left_out(line, format!("`{text}`: not an address with a TCP port"));
         return;
@@ -87,22 +103,41 @@ fn add_addresses(text: &str, is_ipv6_only: bool, line: usize, service: &mut Serv
     let parsed = parse_listen(&format!("{host}:{first}"));
     let ip = parsed.map_or(Ipv4Addr::UNSPECIFIED.into(), |address| address.ip());
     // A range that is too long, or an address that is not one, has to be written by hand.
-    let is_too_long = first < last && service.listen.len() + usize::from(last - first) >= MAX_RANGE_PORTS;
+    let is_too_long =
+        first < last && service.listen.len() + usize::from(last - first) >= MAX_RANGE_PORTS;
     for port in first..=(if is_too_long { first } else { last }) {
-        service.listen.push(Listener { address: SocketAddr::new(ip, port), is_implied: false });
+        service.listen.push(Listener {
+            address: SocketAddr::new(ip, port),
+            is_implied: false,
+        });
         // With Linux' usual settings, such a socket accepts IPv4 as well. chinthe has one for each.
         if ip == Ipv6Addr::UNSPECIFIED && !is_ipv6_only {
             let address = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
-            service.listen.push(Listener { address, is_implied: true });
+            service.listen.push(Listener {
+                address,
+                is_implied: true,
+            });
         }
     }
     let written = SocketAddr::new(ip, first);
     if parsed.is_none() {
         let reason = format!("not an IP address; `listen` has {written} instead");
-        service.remark(line, Severity::Decide, &format!("`{text}`"), &reason, report);
+        service.remark(
+            line,
+            Severity::Decide,
+            &format!("`{text}`"),
+            &reason,
+            report,
+        );
     } else if is_too_long {
         let reason = format!("too many ports; `listen` only has {written}");
-        service.remark(line, Severity::Decide, &format!("`{text}`"), &reason, report);
+        service.remark(
+            line,
+            Severity::Decide,
+            &format!("`{text}`"),
+            &reason,
+            report,
+        );
     }
 }
 

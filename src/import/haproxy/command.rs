@@ -32,13 +32,20 @@ impl Command {
         host: Host<'_>,
         report: &mut Report,
     ) -> Option<Self> {
-        let find =
-            |name: &str| lines.iter().rfind(|line| (line.word(0), line.word(1)) == ("external-check", name));
+        let find = |name: &str| {
+            lines
+                .iter()
+                .rfind(|line| (line.word(0), line.word(1)) == ("external-check", name))
+        };
         let line = find("command").filter(|line| line.words.len() == 3)?;
         let command = [line.word(2).to_owned()];
         let code = code_of(&command, host);
         if let Some(name) = MISSING.iter().find(|name| code.contains(**name)) {
-            line.remark(Severity::LeftOut, &format!("it uses {name}, which chinthe doesn't set"), report);
+            line.remark(
+                Severity::LeftOut,
+                &format!("it uses {name}, which chinthe doesn't set"),
+                report,
+            );
         } else if needs_root(&command, host) {
             let reason = "it needs root or another user, but runs as the daemon's user";
             line.remark(Severity::LeftOut, reason, report);
@@ -50,8 +57,12 @@ impl Command {
             line.remark(Severity::ToDo, &reason, report);
         }
         // A `backend` has no listener.
-        let listener = service.listen.first().filter(|_| service.origin == back.title());
-        let listener = listener.map(|at| [at.address.ip().to_string(), at.address.port().to_string()]);
+        let listener = service
+            .listen
+            .first()
+            .filter(|_| service.origin == back.title());
+        let listener =
+            listener.map(|at| [at.address.ip().to_string(), at.address.port().to_string()]);
         let [address, port] = listener.clone().unwrap_or_default();
         let mut environment = vec![
             format!("HAPROXY_PROXY_NAME={}", back.name()),
@@ -62,7 +73,11 @@ impl Command {
         ];
         environment.extend(find("path").map(|line| format!("PATH={}", line.word(2))));
         let [program] = command;
-        Some(Self { program, listener, environment })
+        Some(Self {
+            program,
+            listener,
+            environment,
+        })
     }
 
     /// The program and its arguments for one server.
@@ -70,10 +85,23 @@ impl Command {
         let own = [
             format!("HAPROXY_SERVER_NAME={}", server.name),
             format!("HAPROXY_SERVER_ID={}", server.id),
-            format!("HAPROXY_SERVER_MAXCONN={}", server.parameters.value("maxconn").unwrap_or("0")),
+            format!(
+                "HAPROXY_SERVER_MAXCONN={}",
+                server.parameters.value("maxconn").unwrap_or("0")
+            ),
         ];
         let shell = ["/bin/sh", "-c", SCRIPT, &self.program].map(str::to_owned);
-        let listener = self.listener.clone().unwrap_or_else(|| ["NOT_USED", "NOT_USED"].map(str::to_owned));
-        [&["/usr/bin/env".to_owned()], &self.environment[..], &own, &shell, &listener].concat()
+        let listener = self
+            .listener
+            .clone()
+            .unwrap_or_else(|| ["NOT_USED", "NOT_USED"].map(str::to_owned));
+        [
+            &["/usr/bin/env".to_owned()],
+            &self.environment[..],
+            &own,
+            &shell,
+            &listener,
+        ]
+        .concat()
     }
 }

@@ -1,4 +1,5 @@
-//! The health check of a `backend` or `listen` section: `option httpchk` and its relatives, and the parameters of each server.
+//! The health check of a `backend` or `listen` section: `option httpchk` and its relatives, and the
+//! parameters of each server.
 
 use std::time::Duration;
 
@@ -44,8 +45,17 @@ pub(super) struct HealthCheck {
 impl HealthCheck {
     /// A connection to the server.
     pub(super) fn plain(timeouts: Timeouts) -> Self {
-        let connect = Connect { is_default: true, ..Connect::default() };
-        Self { options: Options::default(), connect, rules: Vec::new(), command: None, timeouts }
+        let connect = Connect {
+            is_default: true,
+            ..Connect::default()
+        };
+        Self {
+            options: Options::default(),
+            connect,
+            rules: Vec::new(),
+            command: None,
+            timeouts,
+        }
     }
 
     /// Reads the lines of a section for one of its servers.
@@ -58,41 +68,67 @@ impl HealthCheck {
         report: &mut Report,
     ) -> Self {
         let mut check = Self::plain(timeouts);
-        let option = lines
-            .iter()
-            .copied()
-            .rfind(|line| matches!(line.word(0), "option" | "type") && contains(CHECKS, line.word(1)));
+        let option = lines.iter().copied().rfind(|line| {
+            matches!(line.word(0), "option" | "type") && contains(CHECKS, line.word(1))
+        });
         let name = option.map_or("", |line| line.word(1));
-        let rules = if name == "httpchk" { "http-check" } else { name };
+        let rules = if name == "httpchk" {
+            "http-check"
+        } else {
+            name
+        };
         let is_rule = |line: &&Line| {
             matches!(line.word(0), "tcp-check" | "http-check" | "external-check")
                 && line.word(1) != "send-state"
         };
-        let (rules, unused): (Vec<&Line>, Vec<&Line>) =
-            lines.iter().copied().filter(is_rule).partition(|line| line.word(0) == rules);
+        let (rules, unused): (Vec<&Line>, Vec<&Line>) = lines
+            .iter()
+            .copied()
+            .filter(is_rule)
+            .partition(|line| line.word(0) == rules);
         for line in unused {
             line.remark(Severity::Note, UNUSED, report);
         }
         let changes_headers = |line: &&&Line| {
             line.word(0) == "http-send-name-header" || line.word(1) == "h1-case-adjust-bogus-server"
         };
-        for line in lines.iter().filter(changes_headers).filter(|_| name == "httpchk") {
-            line.remark(Severity::LeftOut, "change the headers in `request` of the check", report);
+        for line in lines
+            .iter()
+            .filter(changes_headers)
+            .filter(|_| name == "httpchk")
+        {
+            line.remark(
+                Severity::LeftOut,
+                "change the headers in `request` of the check",
+                report,
+            );
         }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();
-        let mut formats = Formats::new(back.name(), (server.word(0) == "server").then(|| server.word(1)));
+        let mut formats = Formats::new(
+            back.name(),
+            (server.word(0) == "server").then(|| server.word(1)),
+        );
         let outcome = match (name, &arguments[..]) {
             ("tcp-check", []) => rules.iter().try_for_each(|line| {
-                check.rules.extend(rules::read(line, &mut formats).map_err(|reason| (*line, reason))?);
+                check
+                    .rules
+                    .extend(rules::read(line, &mut formats).map_err(|reason| (*line, reason))?);
                 Ok(())
             }),
             ("httpchk", _) => check.read_http(back, option, &rules, &mut formats),
             ("external-check", []) => {
                 check.command = Command::read(back, lines, service, surroundings.host, report);
-                check.command.as_ref().map(drop).ok_or((option, "it has no `external-check command`"))
+                check
+                    .command
+                    .as_ref()
+                    .map(drop)
+                    .ok_or((option, "it has no `external-check command`"))
             }
-            _ => check.set_preset(name, &arguments).then_some(()).ok_or((option, OTHER_CHECK)),
+            _ => check
+                .set_preset(name, &arguments)
+                .then_some(())
+                .ok_or((option, OTHER_CHECK)),
         };
         if let Some(Rule::Connect(first)) = check.rules.first() {
             check.connect = first.clone();
@@ -120,7 +156,9 @@ impl HealthCheck {
                 return self.set_steps(smtp_steps(verb, domain));
             }
             // haproxy ignores other arguments.
-            ("smtpchk", [] | [_] | [_, _]) => return self.set_steps(smtp_steps("HELO", "localhost")),
+            ("smtpchk", [] | [_] | [_, _]) => {
+                return self.set_steps(smtp_steps("HELO", "localhost"));
+            }
             ("ldap-check", []) => return self.set_steps(ldap_steps()),
             _ => return false,
         };
@@ -134,7 +172,8 @@ impl HealthCheck {
         true
     }
 
-    /// Reads `option httpchk` with its `http-check` rules. Returns the first line that chinthe can't carry out, with the reason.
+    /// Reads `option httpchk` with its `http-check` rules. Returns the first line that chinthe
+    /// can't carry out, with the reason.
     fn read_http<'s>(
         &mut self,
         back: &Proxy<'_>,
@@ -171,8 +210,7 @@ impl HealthCheck {
                 }
             }
             _ if is_replaced => {
-                let reason =
-                    "haproxy sends no request, because the section has its own rules: repeat this line there";
+                let reason = "haproxy sends no request, because the section has its own rules: repeat this line there";
                 return Err((option, reason));
             }
             _ => of_option,
@@ -180,9 +218,12 @@ impl HealthCheck {
         if matches!(rules.last(), Some(Rule::Request(_))) {
             rules.push(Rule::Status((200..400).collect()));
         }
-        // The first answer's status is an option. Without any rule about that answer, its default is haproxy's.
-        let count =
-            rules[start..].iter().take_while(|rule| matches!(rule, Rule::Status(_) | Rule::Step(_))).count();
+        // The first answer's status is an option. Without any rule about that answer, its default
+        // is haproxy's.
+        let count = rules[start..]
+            .iter()
+            .take_while(|rule| matches!(rule, Rule::Status(_) | Rule::Step(_)))
+            .count();
         let mut codes: Vec<u16> = CODES.collect();
         for rule in rules.extract_if(start..start + count, |rule| matches!(rule, Rule::Status(_))) {
             codes.retain(|code| matches!(&rule, Rule::Status(accepted) if accepted.contains(code)));
@@ -192,7 +233,10 @@ impl HealthCheck {
             && self.options.set_text(key::SERVICE_CHECK_TYPE, "http")
             && self.options.set_text(key::SERVICE_CHECK_REQUEST, &text)
             && self.options.set(key::SERVICE_CHECK_STRICT, true)
-            && (count == 0 || self.options.set_text(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
+            && (count == 0
+                || self
+                    .options
+                    .set_text(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
         self.rules = rules;
         is_set.then_some(()).ok_or((option, OTHER_CHECK))
     }
@@ -226,39 +270,60 @@ impl HealthCheck {
         Ok(())
     }
 
-    /// The connections of the check for a server. Its parameters apply where the rules leave something open.
+    /// The connections of the check for a server. Its parameters apply where the rules leave
+    /// something open.
     fn connections(&self, parameters: &Parameters<'_>) -> Result<Vec<Connect>, Refusal> {
-        let address =
-            parameters.value("addr").map(parse_address).transpose().map_err(|reason| ("addr", reason))?;
-        let port =
-            parameters.value("port").map(str::parse::<u16>).transpose().map_err(|_| ("port", OTHER_CHECK))?;
+        let address = parameters
+            .value("addr")
+            .map(parse_address)
+            .transpose()
+            .map_err(|reason| ("addr", reason))?;
+        let port = parameters
+            .value("port")
+            .map(str::parse::<u16>)
+            .transpose()
+            .map_err(|_| ("port", OTHER_CHECK))?;
         // With its own address or port, a check is not like the connections of clients.
         let is_like_clients = address.is_none() && port.is_none();
         let sends_header = parameters.has("send-proxy") || parameters.has("send-proxy-v2");
-        let further = self
-            .rules
-            .iter()
-            .filter_map(|rule| if let Rule::Connect(connect) = rule { Some(connect) } else { None });
+        let further = self.rules.iter().filter_map(|rule| {
+            if let Rule::Connect(connect) = rule {
+                Some(connect)
+            } else {
+                None
+            }
+        });
         let resolve = |connect: &Connect| {
             let mut connect = connect.clone();
             connect.address = connect.address.or(address.map(|(address, _)| address));
             connect.port = connect.port.or(port).or(address.and_then(|(_, port)| port));
             if connect.is_default {
-                connect.tls |= parameters.has("check-ssl") || is_like_clients && parameters.has("ssl");
-                connect.has_header |= parameters.has("check-send-proxy") || is_like_clients && sends_header;
-                connect.server_name =
-                    connect.server_name.or(parameters.value("check-sni").map(str::to_owned));
-                connect.alpn = connect.alpn.or(parameters.value("check-alpn").map(str::to_owned));
+                connect.tls |=
+                    parameters.has("check-ssl") || is_like_clients && parameters.has("ssl");
+                connect.has_header |=
+                    parameters.has("check-send-proxy") || is_like_clients && sends_header;
+                connect.server_name = connect
+                    .server_name
+                    .or(parameters.value("check-sni").map(str::to_owned));
+                connect.alpn = connect
+                    .alpn
+                    .or(parameters.value("check-alpn").map(str::to_owned));
             }
             connect
         };
-        Ok(std::iter::once(&self.connect).chain(further).map(resolve).collect())
+        Ok(std::iter::once(&self.connect)
+            .chain(further)
+            .map(resolve)
+            .collect())
     }
 
     /// Whether the check of a server speaks TLS.
     pub(super) fn is_encrypted(&self, parameters: &Parameters<'_>) -> bool {
         let is_connection = parameters.has("check") && self.command.is_none();
-        is_connection && self.connections(parameters).is_ok_and(|all| all.iter().any(|connect| connect.tls))
+        is_connection
+            && self
+                .connections(parameters)
+                .is_ok_and(|all| all.iter().any(|connect| connect.tls))
     }
 
     fn add_connections(
@@ -269,8 +334,15 @@ impl HealthCheck {
     ) -> Result<(), Refusal> {
         let parameters = &server.parameters;
         let connections = self.connections(parameters)?;
-        let (first, encrypted) = (&connections[0], connections.iter().find(|connect| connect.tls));
-        let other_address = |connect: &Connect| connect.address.filter(|address| server.ip != Some(*address));
+        let (first, encrypted) = (
+            &connections[0],
+            connections.iter().find(|connect| connect.tls),
+        );
+        let other_address = |connect: &Connect| {
+            connect
+                .address
+                .filter(|address| server.ip != Some(*address))
+        };
         let is_alike = |other: &Connect| {
             let has_same_names =
                 |tls: &Connect| (&tls.server_name, &tls.alpn) == (&other.server_name, &other.alpn);
@@ -296,13 +368,17 @@ impl HealthCheck {
             Rule::Status(codes) => Some(step("expect_status", &codes_text(codes))),
             Rule::Step(step) => Some(step.clone()),
         });
-        let port = first.port.filter(|port| *port != server.port || server.is_record);
+        let port = first
+            .port
+            .filter(|port| *port != server.port || server.is_record);
         let address = other_address(first).map(|address| address.to_string());
         let is_like_clients = port.is_none() && address.is_none();
         let header = match (first.has_header, parameters.has("send-proxy-v2")) {
             (true, true) => Some("v2"),
             (true, false) => Some("v1"),
-            (false, is_v2) => (is_like_clients && (is_v2 || parameters.has("send-proxy"))).then_some("none"),
+            (false, is_v2) => {
+                (is_like_clients && (is_v2 || parameters.has("send-proxy"))).then_some("none")
+            }
         };
         let is_set = check.set_steps(&steps.collect::<Vec<_>>())
             && port.is_none_or(|port| check.set(key::SERVICE_CHECK_PORT, port))
@@ -311,32 +387,65 @@ impl HealthCheck {
         if !is_set {
             return Err(("check", OTHER_CHECK));
         }
-        let kind = self.options.get(key::SERVICE_CHECK_TYPE).unwrap_or_default().trim_matches('"');
-        let protocols =
-            ["check-proto", "proto"].into_iter().filter_map(|name| Some((name, parameters.value(name)?)));
-        let offered = encrypted.and_then(|tls| tls.alpn.as_deref()).map(|alpn| ("check-alpn", alpn));
-        let is_other = |(_, names): &(&str, &str)| names.split(',').any(|name| matches!(name, "h2" | "fcgi"));
-        if let Some((parameter, _)) = protocols.chain(offered).find(is_other).filter(|_| kind == "http") {
+        let kind = self
+            .options
+            .get(key::SERVICE_CHECK_TYPE)
+            .unwrap_or_default()
+            .trim_matches('"');
+        let protocols = ["check-proto", "proto"]
+            .into_iter()
+            .filter_map(|name| Some((name, parameters.value(name)?)));
+        let offered = encrypted
+            .and_then(|tls| tls.alpn.as_deref())
+            .map(|alpn| ("check-alpn", alpn));
+        let is_other =
+            |(_, names): &(&str, &str)| names.split(',').any(|name| matches!(name, "h2" | "fcgi"));
+        if let Some((parameter, _)) = protocols
+            .chain(offered)
+            .find(is_other)
+            .filter(|_| kind == "http")
+        {
             return Err((parameter, "chinthe's health checks speak HTTP/1"));
         }
         match (first.tls, kind) {
             (false, _) => {}
             (true, "mysql" | "postgres") => {
-                return Err(("check-ssl", "chinthe asks a database for TLS, and haproxy doesn't"));
+                return Err((
+                    "check-ssl",
+                    "chinthe asks a database for TLS, and haproxy doesn't",
+                ));
             }
-            (true, "") if self.rules.is_empty() => _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls"),
+            (true, "") if self.rules.is_empty() => {
+                _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls")
+            }
             (true, _) => _ = check.set(key::SERVICE_CHECK_TLS, true),
         }
-        encrypted.map_or(Ok(()), |connect| add_tls(connect, server, surroundings, check))
+        encrypted.map_or(Ok(()), |connect| {
+            add_tls(connect, server, surroundings, check)
+        })
     }
 
-    /// haproxy compares as much of an answer as fits into its buffer. The usual size is chinthe's default.
-    fn add_buffer(&self, surroundings: Surroundings<'_>, check: &mut Options) -> Result<(), Refusal> {
+    /// haproxy compares as much of an answer as fits into its buffer. The usual size is chinthe's
+    /// default.
+    fn add_buffer(
+        &self,
+        surroundings: Surroundings<'_>,
+        check: &mut Options,
+    ) -> Result<(), Refusal> {
         let is_http = self.options.get(key::SERVICE_CHECK_REQUEST).is_some();
-        if is_http && surroundings.global("tune.http.maxhdr").is_some_and(|count| count != "101") {
-            return Err(("check", "`strict` has haproxy's usual limit of headers, not `tune.http.maxhdr`"));
+        if is_http
+            && surroundings
+                .global("tune.http.maxhdr")
+                .is_some_and(|count| count != "101")
+        {
+            return Err((
+                "check",
+                "`strict` has haproxy's usual limit of headers, not `tune.http.maxhdr`",
+            ));
         }
-        let size = surroundings.global("tune.bufsize").filter(|_| is_http || !self.rules.is_empty());
+        let size = surroundings
+            .global("tune.bufsize")
+            .filter(|_| is_http || !self.rules.is_empty());
         let bytes = |size: &str| match size.strip_suffix(['k', 'K']) {
             Some(kibibytes) => kibibytes.parse::<usize>().ok()?.checked_mul(1024),
             None => size.parse().ok(),
@@ -344,22 +453,33 @@ impl HealthCheck {
         let is_set = size.is_none_or(|size| {
             bytes(size).is_some_and(|bytes| check.set(key::SERVICE_CHECK_MAX_BYTES, bytes))
         });
-        is_set.then_some(()).ok_or(("check", "`max_bytes` can't have the value of `tune.bufsize`"))
+        is_set.then_some(()).ok_or((
+            "check",
+            "`max_bytes` can't have the value of `tune.bufsize`",
+        ))
     }
 
-    /// Without `timeout check`, a health check may take a whole interval, which is chinthe's default. With it, the connection
-    /// may take as long as that of a client, but not longer than the interval, and the answer as long as it says.
+    /// Without `timeout check`, a health check may take a whole interval, which is chinthe's
+    /// default. With it, the connection may take as long as that of a client, but not longer than
+    /// the interval, and the answer as long as it says.
     fn limit(&self, check: &mut Options) -> Result<(), Refusal> {
-        let [connect, Some(answer)] = self.timeouts else { return Ok(()) };
-        let interval = check.get(key::SERVICE_CHECK_INTERVAL).map(|text| text.trim_matches('"'));
+        let [connect, Some(answer)] = self.timeouts else {
+            return Ok(());
+        };
+        let interval = check
+            .get(key::SERVICE_CHECK_INTERVAL)
+            .map(|text| text.trim_matches('"'));
         let interval = interval.and_then(parse_duration).unwrap_or(INTERVAL);
-        let waits_for_answer =
-            self.options != Options::default() || self.rules.iter().any(|rule| matches!(rule, Rule::Step(_)));
+        let waits_for_answer = self.options != Options::default()
+            || self.rules.iter().any(|rule| matches!(rule, Rule::Step(_)));
         let connect = connect.unwrap_or(interval).min(interval);
         let limit = if waits_for_answer { answer } else { connect };
         let is_set = (limit == interval || check.set_duration(key::SERVICE_CHECK_TIMEOUT, limit))
-            && (!waits_for_answer || check.set_duration(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
-        is_set.then_some(()).ok_or(("check", "`timeout check` is too long"))
+            && (!waits_for_answer
+                || check.set_duration(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
+        is_set
+            .then_some(())
+            .ok_or(("check", "`timeout check` is too long"))
     }
 }
 
@@ -370,16 +490,29 @@ fn add_tls(
     check: &mut Options,
 ) -> Result<(), Refusal> {
     // chinthe would send the backend's name, and haproxy sends none.
-    let name = connect.server_name.as_deref().or(server.ip.is_none().then_some("off"));
+    let name = connect
+        .server_name
+        .as_deref()
+        .or(server.ip.is_none().then_some("off"));
     if !name.is_none_or(|name| check.set_text(key::SERVICE_CHECK_SERVER_NAME, name)) {
         return Err(("check-sni", OTHER_CHECK));
     }
-    if !connect.alpn.as_ref().is_none_or(|alpn| check.set(key::SERVICE_CHECK_ALPN, list(alpn.split(',')))) {
+    if !connect
+        .alpn
+        .as_ref()
+        .is_none_or(|alpn| check.set(key::SERVICE_CHECK_ALPN, list(alpn.split(','))))
+    {
         return Err(("check-alpn", OTHER_CHECK));
     }
-    let Some(file) = server.parameters.value("crt") else { return Ok(()) };
-    let folder = surroundings.global("crt-base").filter(|_| !file.starts_with('/'));
-    let file = folder.map_or(file.to_owned(), |folder| format!("{}/{file}", folder.trim_end_matches('/')));
+    let Some(file) = server.parameters.value("crt") else {
+        return Ok(());
+    };
+    let folder = surroundings
+        .global("crt-base")
+        .filter(|_| !file.starts_with('/'));
+    let file = folder.map_or(file.to_owned(), |folder| {
+        format!("{}/{file}", folder.trim_end_matches('/'))
+    });
     if !file.starts_with('/') || !check.set_text(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
         return Err(("crt", "chinthe needs the file's whole path"));
     }
@@ -394,17 +527,25 @@ fn add_tls(
 fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Refusal> {
     // Without `agent-addr`, the agent is at the address of the health check.
     let address = parameters.value("agent-addr").or(parameters.value("addr"));
-    let address = address.map(parse_address).transpose().map_err(|reason| ("agent-addr", reason))?;
-    let interval = parameters.value("agent-inter").map_or(Some(INTERVAL), parse_duration);
-    let is_set = check.set(key::SERVICE_CHECK_AGENT_PORT, parameters.value("agent-port").unwrap_or_default())
-        && address.is_none_or(|(address, _)| {
-            check.set_text(key::SERVICE_CHECK_AGENT_ADDRESS, &address.to_string())
-        })
-        && parameters
-            .value("agent-send")
-            .is_none_or(|text| check.set_text(key::SERVICE_CHECK_AGENT_SEND, text))
+    let address = address
+        .map(parse_address)
+        .transpose()
+        .map_err(|reason| ("agent-addr", reason))?;
+    let interval = parameters
+        .value("agent-inter")
+        .map_or(Some(INTERVAL), parse_duration);
+    let is_set = check.set(
+        key::SERVICE_CHECK_AGENT_PORT,
+        parameters.value("agent-port").unwrap_or_default(),
+    ) && address.is_none_or(|(address, _)| {
+        check.set_text(key::SERVICE_CHECK_AGENT_ADDRESS, &address.to_string())
+    }) && parameters
+        .value("agent-send")
+        .is_none_or(|text| check.set_text(key::SERVICE_CHECK_AGENT_SEND, text))
         && check.set(key::SERVICE_CHECK_STRICT, true)
-        && interval.is_some_and(|interval| check.set_duration(key::SERVICE_CHECK_AGENT_INTERVAL, interval));
+        && interval.is_some_and(|interval| {
+            check.set_duration(key::SERVICE_CHECK_AGENT_INTERVAL, interval)
+        });
     is_set.then_some(()).ok_or(("agent-check", OTHER_CHECK))
 }
 
@@ -420,11 +561,15 @@ fn smtp_steps(verb: &str, domain: &str) -> Vec<String> {
     ]
 }
 
-/// An anonymous bind, and its successful result (RFC 4511 section 4.2). A length is one byte, or a count and further bytes.
+/// An anonymous bind, and its successful result (RFC 4511 section 4.2). A length is one byte, or a
+/// count and further bytes.
 fn ldap_steps() -> Vec<String> {
     const LENGTH: &str = r"([\x00-\x7f]|\x81.|\x82..|\x83...|\x84....)";
     vec![
         step("send_hex", "30 0c 02 01 01 60 07 02 01 03 04 00 80 00"),
-        step("expect", &format!(r"(?s-u)^\x30{LENGTH}\x02\x01\x01\x61{LENGTH}\x0a\x01\x00")),
+        step(
+            "expect",
+            &format!(r"(?s-u)^\x30{LENGTH}\x02\x01\x01\x61{LENGTH}\x0a\x01\x00"),
+        ),
     ]
 }

@@ -1,7 +1,8 @@
 //! What becomes of each keyword of haproxy.cfg.
 //!
-//! A keyword that chinthe has an option for `Sets` it. To support a keyword, give it a row of this kind; the option must be
-//! in the table of `config::options`. All other rows say what the reader of the report has to know.
+//! A keyword that chinthe has an option for `Sets` it. To support a keyword, give it a row of this
+//! kind; the option must be in the table of `config::options`. All other rows say what the reader
+//! of the report has to know.
 
 use super::super::options::Options;
 use super::super::report::Severity::{self, Decide, LeftOut, Note};
@@ -11,19 +12,24 @@ use super::rules::OTHER_CHECK;
 
 /// A row of a table: the fate of keywords, which are separated by spaces.
 ///
-/// `option/httpchk` is a line that starts with these two words. A keyword that ends in `*` stands for all that start so.
+/// `option/httpchk` is a line that starts with these two words. A keyword that ends in `*` stands
+/// for all that start so.
 pub(super) type Row = (Fate, &'static str);
 
 /// What becomes of a keyword.
 #[derive(Clone, Copy)]
 pub(super) enum Fate {
-    /// The keyword sets options of chinthe. The function gets the words after the keyword and returns whether they are valid.
+    /// The keyword sets options of chinthe. The function gets the words after the keyword and
+    /// returns whether they are valid.
     Sets(fn(&[&str], &mut Options) -> bool),
-    /// Like `Sets`, for a line that protects the service: if it can't be converted, the service is disabled.
+    /// Like `Sets`, for a line that protects the service: if it can't be converted, the service is
+    /// disabled.
     Protects(fn(&[&str], &mut Options) -> bool),
-    /// Like `Sets`, but chinthe then behaves only similarly. The keyword is reported with this explanation.
+    /// Like `Sets`, but chinthe then behaves only similarly. The keyword is reported with this
+    /// explanation.
     Approximates(fn(&[&str], &mut Options) -> bool, &'static str),
-    /// Like `Sets`, for a line about logs. It is reported with this explanation if they aren't sent to a log server.
+    /// Like `Sets`, for a line about logs. It is reported with this explanation if they aren't sent
+    /// to a log server.
     Logs(fn(&[&str], &mut Options) -> bool, &'static str),
     /// The keyword is reported with this explanation. [`Severity::Decide`] disables the service.
     Reported(Severity, &'static str),
@@ -42,7 +48,8 @@ pub(super) enum Fate {
 }
 
 use Fate::{
-    Approximates, Check, HealthCheck, Http, LogLines, Logs, Protects, Reported, Sets, Structure, Tls,
+    Approximates, Check, HealthCheck, Http, LogLines, Logs, Protects, Reported, Sets, Structure,
+    Tls,
 };
 use chinthe_config::options::{self as key, Setting};
 
@@ -80,7 +87,9 @@ pub(super) fn convert(
     context: Context,
     options: &mut Options,
 ) -> Option<(Severity, &'static str)> {
-    let Some((fate, arguments)) = find(tables, words) else { return Some(UNKNOWN) };
+    let Some((fate, arguments)) = find(tables, words) else {
+        return Some(UNKNOWN);
+    };
     match fate {
         Sets(set) | Protects(set) if set(arguments, options) => None,
         Logs(set, _) if context.has_log_server && set(arguments, options) => None,
@@ -88,14 +97,17 @@ pub(super) fn convert(
         Protects(_) | Approximates(..) => Some((Decide, NO_ROUTING)),
         Tls(reason) if context.is_encrypted => Some((LeftOut, reason)),
         Tls(_) => Some((Note, ONLY_WITH_TLS)),
-        LogLines if context.has_log_server => {
-            Some((LeftOut, "chinthe logs every connection, in a format of its own"))
-        }
+        LogLines if context.has_log_server => Some((
+            LeftOut,
+            "chinthe logs every connection, in a format of its own",
+        )),
         LogLines => Some((Note, HAPROXYS_LOGS)),
         Logs(_, reason) => Some((Note, reason)),
         Sets(_) => Some((LeftOut, "not supported; the default applies")),
         Http(..) if !context.is_http => Some((Note, "has no effect without `mode http`")),
-        Check(..) | HealthCheck if !context.is_checked => Some((Note, "has no effect without `check`")),
+        Check(..) | HealthCheck if !context.is_checked => {
+            Some((Note, "has no effect without `check`"))
+        }
         Reported(severity, reason) | Http(severity, reason) | Check(severity, reason) => {
             Some((severity, reason))
         }
@@ -108,7 +120,9 @@ pub(super) const UNKNOWN: (Severity, &str) = (Decide, "unknown keyword");
 
 /// The keywords of a table that are carried over.
 pub(super) fn converted(table: &[Row]) -> impl Iterator<Item = &'static str> {
-    let rows = table.iter().filter(|(fate, _)| matches!(fate, Sets(_) | HealthCheck | Structure));
+    let rows = table
+        .iter()
+        .filter(|(fate, _)| matches!(fate, Sets(_) | HealthCheck | Structure));
     rows.flat_map(|(_, keywords)| keywords.split_whitespace())
 }
 
@@ -117,7 +131,8 @@ fn only<'w>(words: &[&'w str]) -> &'w str {
     if let [word] = words { word } else { "" }
 }
 
-pub(super) const NO_ROUTING: &str = "chinthe doesn't look into connections to choose or refuse them";
+pub(super) const NO_ROUTING: &str =
+    "chinthe doesn't look into connections to choose or refuse them";
 const HTTP_UNREAD: &str = "chinthe relays HTTP without reading it";
 const PROXY_HEADER: &str = "chinthe's PROXY header has only addresses";
 const KEEPALIVE: &str = "not needed; chinthe sends TCP keepalives where the timeouts are long";
@@ -134,18 +149,47 @@ const NOT_NEEDED: &str = "not needed";
 pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
     (
-        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, only(words))),
+        Sets(|words, options| {
+            words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, only(words))
+        }),
         "maxconn",
     ),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))), "backlog"),
-    (Reported(LeftOut, "not supported; `timeout client` ends these connections"), "timeout/client-fin"),
-    (Http(LeftOut, "an outer load balancer can ask chinthe's `/readyz` or `/active`"), "monitor-uri monitor"),
+    (
+        Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))),
+        "backlog",
+    ),
+    (
+        Reported(
+            LeftOut,
+            "not supported; `timeout client` ends these connections",
+        ),
+        "timeout/client-fin",
+    ),
+    (
+        Http(
+            LeftOut,
+            "an outer load balancer can ask chinthe's `/readyz` or `/active`",
+        ),
+        "monitor-uri monitor",
+    ),
     (Reported(Note, NOT_NEEDED), "option/tcp-smart-accept"),
-    (Reported(LeftOut, "these clients reach the servers, too"), "monitor-net"),
-    (Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)), "clitcpka-idle"),
+    (
+        Reported(LeftOut, "these clients reach the servers, too"),
+        "monitor-net",
+    ),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)),
+        "clitcpka-idle",
+    ),
     (Reported(Note, KEEPALIVE), "option/clitcpka clitcpka-*"),
-    (Reported(Decide, "chinthe doesn't limit the rate of connections"), "rate-limit"),
-    (Http(Note, "only concerns logs"), "capture unique-id-format unique-id-header option/http-ignore-probes"),
+    (
+        Reported(Decide, "chinthe doesn't limit the rate of connections"),
+        "rate-limit",
+    ),
+    (
+        Http(Note, "only concerns logs"),
+        "capture unique-id-format unique-id-header option/http-ignore-probes",
+    ),
 ];
 
 /// Lines of `backend`.
@@ -155,9 +199,16 @@ pub(super) const BACK: &[Row] = &[
         "server server-template dispatch default-server timeout/connect timeout/server timeout/tunnel",
     ),
     (Sets(set_balance), "balance"),
-    (Reported(Note, RETRIES), "retries retry-on redispatch option/redispatch"),
-    (Reported(LeftOut, "chinthe uses one backup at a time"), "option/allbackups"),
-    // The last two are the id of a TLS session. A client that keeps its server can resume its sessions.
+    (
+        Reported(Note, RETRIES),
+        "retries retry-on redispatch option/redispatch",
+    ),
+    (
+        Reported(LeftOut, "chinthe uses one backup at a time"),
+        "option/allbackups",
+    ),
+    // The last two are the id of a TLS session. A client that keeps its server can resume its
+    // sessions.
     (
         Approximates(
             |_, options| options.set_text(key::SERVICE_BALANCE, "source"),
@@ -177,35 +228,74 @@ pub(super) const BACK: &[Row] = &[
         ),
         "stick/on/dst",
     ),
-    (Reported(Decide, "chinthe doesn't remember which server a client had"), "stick"),
-    (Http(Decide, "chinthe doesn't remember which server a client had"), "cookie appsession"),
+    (
+        Reported(Decide, "chinthe doesn't remember which server a client had"),
+        "stick",
+    ),
+    (
+        Http(Decide, "chinthe doesn't remember which server a client had"),
+        "cookie appsession",
+    ),
     (Reported(Decide, NO_ROUTING), "use-server"),
     (
         Reported(Decide, "backends see the node's address, not the client's"),
         "source/0.0.0.0/usesrc option/transparent",
     ),
-    (Reported(LeftOut, "connections to servers have the node's own address"), "source"),
-    (Reported(LeftOut, "not supported; `timeout server` ends these connections"), "timeout/server-fin"),
-    (Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)), "srvtcpka-idle"),
+    (
+        Reported(
+            LeftOut,
+            "connections to servers have the node's own address",
+        ),
+        "source",
+    ),
+    (
+        Reported(
+            LeftOut,
+            "not supported; `timeout server` ends these connections",
+        ),
+        "timeout/server-fin",
+    ),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)),
+        "srvtcpka-idle",
+    ),
     (Reported(Note, KEEPALIVE), "option/srvtcpka srvtcpka-*"),
-    (Reported(LeftOut, "chinthe sends no mail; use its metrics for alerts"), "email-alert"),
-    (Sets(|words, options| set_duration(key::SERVICE_TIMEOUT_QUEUE, words, options)), "timeout/queue"),
+    (
+        Reported(LeftOut, "chinthe sends no mail; use its metrics for alerts"),
+        "email-alert",
+    ),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_TIMEOUT_QUEUE, words, options)),
+        "timeout/queue",
+    ),
     (
         Reported(Note, NOT_NEEDED),
         "option/tcp-smart-connect option/prefer-last-server fullconn hash-type load-server-state-from-file/none \
          max-keep-alive-queue",
     ),
     (
-        Reported(LeftOut, "a server also gets the data of a client that has closed its side while it waited"),
+        Reported(
+            LeftOut,
+            "a server also gets the data of a client that has closed its side while it waited",
+        ),
         "option/abortonclose",
     ),
     (
-        Reported(LeftOut, "chinthe doesn't remember which server a client had"),
+        Reported(
+            LeftOut,
+            "chinthe doesn't remember which server a client had",
+        ),
         "option/persist force-persist ignore-persist persist",
     ),
-    (Reported(LeftOut, "a client keeps its server under any load"), "hash-balance-factor"),
     (
-        Reported(LeftOut, "chinthe doesn't read the states of servers from a file"),
+        Reported(LeftOut, "a client keeps its server under any load"),
+        "hash-balance-factor",
+    ),
+    (
+        Reported(
+            LeftOut,
+            "chinthe doesn't read the states of servers from a file",
+        ),
         "load-server-state-from-file",
     ),
     (Http(Note, NOT_NEEDED), "http-reuse http-send-name-header"),
@@ -220,7 +310,10 @@ pub(super) const BACK_CHECK: &[Row] = &[
         "option/httpchk option/ssl-hello-chk option/smtpchk option/mysql-check option/pgsql-check option/redis-check \
          option/ldap-check option/external-check tcp-check http-check external-check/command external-check/path",
     ),
-    (Check(LeftOut, "servers don't learn their own state"), "http-check/send-state"),
+    (
+        Check(LeftOut, "servers don't learn their own state"),
+        "http-check/send-state",
+    ),
     (Check(Decide, OTHER_CHECK), "option/spop-check"),
 ];
 
@@ -230,8 +323,14 @@ pub(super) const HEALTHCHECK: &[Row] = &[(Structure, "type")];
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
     (Structure, "mode/tcp mode/http"),
-    (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_ENABLED, false)), "disabled"),
-    (Reported(Note, "has an effect only through the lines that use it"), "acl stick-table declare"),
+    (
+        Sets(|words, options| words.is_empty() && options.set(key::SERVICE_ENABLED, false)),
+        "disabled",
+    ),
+    (
+        Reported(Note, "has an effect only through the lines that use it"),
+        "acl stick-table declare",
+    ),
     (
         Reported(Note, "chinthe has its own status page and metrics"),
         "stats http-request/use-service/prometheus-exporter",
@@ -241,16 +340,28 @@ pub(super) const ANY: &[Row] = &[
         "tcp-request/inspect-delay tcp-request/content/accept tcp-response/inspect-delay tcp-response/content/accept",
     ),
     // With a condition, it is an exception from the lines that follow.
-    (Protects(|words, _| words.is_empty()), "tcp-request/connection/accept tcp-request/session/accept"),
+    (
+        Protects(|words, _| words.is_empty()),
+        "tcp-request/connection/accept tcp-request/session/accept",
+    ),
     (
         Reported(Note, "has an effect only through the lines that use it"),
         "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc* \
          tcp-request/connection/set-var* tcp-request/session/set-var* tcp-request/content/set-var* tcp-response/content/set-var*",
     ),
-    (Reported(Decide, NO_ROUTING), "tcp-request tcp-response filter"),
+    (
+        Reported(Decide, NO_ROUTING),
+        "tcp-request tcp-response filter",
+    ),
     (Reported(Note, KEEPALIVE), "option/tcpka"),
-    (Reported(LeftOut, "data in either direction restarts both timeouts"), "option/independent-streams"),
-    (Reported(Note, HAPROXYS_LOGS), "tcp-request/content/capture tcp-request/content/set-log-level"),
+    (
+        Reported(LeftOut, "data in either direction restarts both timeouts"),
+        "option/independent-streams",
+    ),
+    (
+        Reported(Note, HAPROXYS_LOGS),
+        "tcp-request/content/capture tcp-request/content/set-log-level",
+    ),
     (
         Logs(
             |words, options| words.is_empty() && options.set_text(key::SERVICE_LOG, "tcplog"),
@@ -259,13 +370,25 @@ pub(super) const ANY: &[Row] = &[
         "option/tcplog",
     ),
     // In TCP mode, haproxy reads it as `option tcplog`.
-    (Logs(|_, options| options.set_text(key::SERVICE_LOG, "tcplog"), HAPROXYS_LOGS), "option/httplog"),
+    (
+        Logs(
+            |_, options| options.set_text(key::SERVICE_LOG, "tcplog"),
+            HAPROXYS_LOGS,
+        ),
+        "option/httplog",
+    ),
     (Logs(set_log_server, HAPROXYS_LOGS), "log"),
     (
         LogLines,
         "log-format* log-tag log-steps error-log-format option/dontlog-normal option/logasap option/tcplog/clf",
     ),
-    (Reported(LeftOut, "chinthe ends connections in an orderly way, not with a reset"), "option/nolinger"),
+    (
+        Reported(
+            LeftOut,
+            "chinthe ends connections in an orderly way, not with a reset",
+        ),
+        "option/nolinger",
+    ),
     (
         Reported(Note, HAPROXYS_LOGS),
         "option/dontlognull option/log-separate-errors \
@@ -300,8 +423,14 @@ pub(super) const ANY: &[Row] = &[
 
 /// Lines of `global`.
 pub(super) const GLOBAL: &[Row] = &[
-    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, only(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_WORKERS, only(words))), "nbthread"),
+    (
+        Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, only(words))),
+        "maxconn",
+    ),
+    (
+        Sets(|words, options| options.set(key::PROXY_WORKERS, only(words))),
+        "nbthread",
+    ),
     (Logs(set_log_server, DAEMONS_LOG), "log"),
     (Reported(Note, DAEMONS_LOG), "log-tag log-send-hostname"),
     (Reported(Note, "chinthe has its own admin socket"), "stats"),
@@ -309,8 +438,17 @@ pub(super) const GLOBAL: &[Row] = &[
         Reported(Note, "chinthe relays TLS without decrypting it"),
         "ca-base crt-base key-base issuers-chain-path ssl-* tune.ssl* maxsslconn maxsslrate",
     ),
-    (Reported(LeftOut, "the PROXY header of a health check has the command LOCAL"), "pp2-never-send-local"),
-    (Reported(LeftOut, "chinthe doesn't limit the rate of connections"), "maxconnrate maxsessrate"),
+    (
+        Reported(
+            LeftOut,
+            "the PROXY header of a health check has the command LOCAL",
+        ),
+        "pp2-never-send-local",
+    ),
+    (
+        Reported(LeftOut, "chinthe doesn't limit the rate of connections"),
+        "maxconnrate maxsessrate",
+    ),
     (
         Reported(Note, "only concerns haproxy's own process"),
         "chroot user group uid gid daemon pidfile master-worker nbproc cpu-map cpu-policy thread-groups ulimit-n quiet \
@@ -327,12 +465,24 @@ pub(super) const GLOBAL: &[Row] = &[
 /// Parameters of `bind`.
 pub(super) const BIND: &[Row] = &[
     (Structure, "v4v6 v6only accept-proxy"),
-    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, only(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))), "backlog"),
-    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, only(words))), "cc"),
+    (
+        Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, only(words))),
+        "maxconn",
+    ),
+    (
+        Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))),
+        "backlog",
+    ),
+    (
+        Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, only(words))),
+        "cc",
+    ),
     (Reported(Decide, TERMINATION), "ssl"),
     (
-        Reported(Decide, "chinthe would relay this header of its clients to the servers"),
+        Reported(
+            Decide,
+            "chinthe would relay this header of its clients to the servers",
+        ),
         "accept-netscaler-cip",
     ),
     (
@@ -364,31 +514,57 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 
 /// Parameters of `server` and `default-server`.
 pub(super) const SERVER: &[Row] = &[
-    // `healthcheck` only chooses the lines of a check. haproxy 2.6, with which the tests compare checks, doesn't have it.
+    // `healthcheck` only chooses the lines of a check. haproxy 2.6, with which the tests compare
+    // checks, doesn't have it.
     (Structure, "disabled healthcheck"),
     (Sets(set_server_limit), "maxconn"),
-    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))), "weight"),
-    (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
-    (Reported(Note, "only concerns the queue of `maxconn`"), "maxqueue"),
-    (Reported(LeftOut, "the limit is always that of `maxconn`"), "minconn"),
-    (Reported(Decide, "chinthe doesn't encrypt connections to backends"), "ssl"),
     (
-        Sets(|words, options| words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")),
+        Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))),
+        "weight",
+    ),
+    (
+        Sets(|words, options| words.is_empty() && options.set(key::SERVICE_BACKEND_BACKUP, true)),
+        "backup",
+    ),
+    (
+        Reported(Note, "only concerns the queue of `maxconn`"),
+        "maxqueue",
+    ),
+    (
+        Reported(LeftOut, "the limit is always that of `maxconn`"),
+        "minconn",
+    ),
+    (
+        Reported(Decide, "chinthe doesn't encrypt connections to backends"),
+        "ssl",
+    ),
+    (
+        Sets(|words, options| {
+            words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")
+        }),
         "send-proxy",
     ),
     (
-        Sets(|words, options| words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")),
+        Sets(|words, options| {
+            words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")
+        }),
         "send-proxy-v2",
     ),
     (Reported(Decide, PROXY_HEADER), "send-proxy* set-proxy-v2-*"),
     (Reported(Decide, "chinthe connects directly"), "socks4"),
-    (Reported(Decide, "chinthe connects from its own network namespace"), "namespace"),
+    (
+        Reported(Decide, "chinthe connects from its own network namespace"),
+        "namespace",
+    ),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
     (
         Sets(|_, options| options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")),
         "on-marked-up/shutdown-backup-sessions",
     ),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_SLOW_START, words, options)), "slowstart"),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_CHECK_SLOW_START, words, options)),
+        "slowstart",
+    ),
     (
         Reported(
             Decide,
@@ -396,13 +572,29 @@ pub(super) const SERVER: &[Row] = &[
         ),
         "track",
     ),
-    (Reported(Decide, "backends see the node's address, not the client's"), "usesrc"),
-    (Reported(LeftOut, "connections to backends have the node's own address"), "source interface"),
     (
-        Sets(|words, _| only(words).split(',').all(|method| matches!(method, "last" | "libc" | "none"))),
+        Reported(Decide, "backends see the node's address, not the client's"),
+        "usesrc",
+    ),
+    (
+        Reported(
+            LeftOut,
+            "connections to backends have the node's own address",
+        ),
+        "source interface",
+    ),
+    (
+        Sets(|words, _| {
+            only(words)
+                .split(',')
+                .all(|method| matches!(method, "last" | "libc" | "none"))
+        }),
         "init-addr",
     ),
-    (Reported(LeftOut, "chinthe uses all addresses of a name"), "resolve-net"),
+    (
+        Reported(LeftOut, "chinthe uses all addresses of a name"),
+        "resolve-net",
+    ),
     (
         Reported(Note, "names are resolved regularly by the host's resolver"),
         "resolvers resolve-prefer resolve-opts",
@@ -423,11 +615,26 @@ pub(super) const SERVER: &[Row] = &[
 /// Parameters of `server` and `default-server` about health checks.
 pub(super) const SERVER_CHECK: &[Row] = &[
     (Structure, "check"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)), "inter"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, only(words))), "fall"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, only(words))), "rise"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_DOWN, words, options)), "downinter"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_FAST, words, options)), "fastinter"),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)),
+        "inter",
+    ),
+    (
+        Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, only(words))),
+        "fall",
+    ),
+    (
+        Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, only(words))),
+        "rise",
+    ),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_DOWN, words, options)),
+        "downinter",
+    ),
+    (
+        Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_FAST, words, options)),
+        "fastinter",
+    ),
     (
         HealthCheck,
         "port addr check-ssl check-sni check-alpn check-send-proxy crt verify agent-check agent-port agent-addr agent-inter \
@@ -437,11 +644,29 @@ pub(super) const SERVER_CHECK: &[Row] = &[
         Tls(OWN_ALGORITHMS),
         "alpn ciphers ciphersuites client-sigalgs curves force-* no-tlsv12 no-tlsv13 npn sigalgs ssl-max-ver ssl-min-ver",
     ),
-    (Check(LeftOut, "after a failed connection of a client, chinthe checks the backend at once"), "observe"),
-    (Reported(Note, "has an effect only with `observe`"), "on-error error-limit"),
-    (Check(LeftOut, "the first health check decides"), "init-state"),
-    (Check(Decide, "chinthe connects directly"), "check-via-socks4"),
-    (Check(LeftOut, "not supported in health checks"), "agent-* check-*"),
+    (
+        Check(
+            LeftOut,
+            "after a failed connection of a client, chinthe checks the backend at once",
+        ),
+        "observe",
+    ),
+    (
+        Reported(Note, "has an effect only with `observe`"),
+        "on-error error-limit",
+    ),
+    (
+        Check(LeftOut, "the first health check decides"),
+        "init-state",
+    ),
+    (
+        Check(Decide, "chinthe connects directly"),
+        "check-via-socks4",
+    ),
+    (
+        Check(LeftOut, "not supported in health checks"),
+        "agent-* check-*",
+    ),
 ];
 
 /// Parameters of `server` that are followed by a value.
@@ -471,7 +696,11 @@ fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
     words == ["0"] || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, only(words))
 }
 
-fn set_duration(option: impl Into<&'static Setting>, words: &[&str], options: &mut Options) -> bool {
+fn set_duration(
+    option: impl Into<&'static Setting>,
+    words: &[&str],
+    options: &mut Options,
+) -> bool {
     parse_duration(only(words)).is_some_and(|duration| options.set_duration(option, duration))
 }
 

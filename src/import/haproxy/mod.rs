@@ -42,13 +42,19 @@ struct Surroundings<'s> {
 impl<'s> Surroundings<'s> {
     /// The lines of all sections of a kind.
     fn lines(self, kind: &'s str) -> impl Iterator<Item = (&'s Line, &'s Line)> {
-        let sections = self.sections.iter().filter(move |section| section.header.word(0) == kind);
+        let sections = self
+            .sections
+            .iter()
+            .filter(move |section| section.header.word(0) == kind);
         sections.flat_map(|section| section.lines.iter().map(|line| (&section.header, line)))
     }
 
     /// The value of a keyword in `global`.
     fn global(self, keyword: &str) -> Option<&'s str> {
-        self.lines("global").filter(|(_, line)| line.word(0) == keyword).last().map(|(_, line)| line.word(1))
+        self.lines("global")
+            .filter(|(_, line)| line.word(0) == keyword)
+            .last()
+            .map(|(_, line)| line.word(1))
     }
 
     /// The header of a `resolvers` section, if the section names its own name servers.
@@ -62,16 +68,21 @@ impl<'s> Surroundings<'s> {
 
 /// See [`crate::check_keywords`].
 pub(super) fn check_keywords() -> Vec<String> {
-    let of_sections = keywords::converted(keywords::BACK_CHECK).map(|keyword| keyword.replace('/', " "));
-    let of_servers = keywords::converted(keywords::SERVER_CHECK).map(|keyword| format!("server {keyword}"));
-    of_sections.chain(of_servers).chain(rules::keywords()).collect()
+    let of_sections =
+        keywords::converted(keywords::BACK_CHECK).map(|keyword| keyword.replace('/', " "));
+    let of_servers =
+        keywords::converted(keywords::SERVER_CHECK).map(|keyword| format!("server {keyword}"));
+    of_sections
+        .chain(of_servers)
+        .chain(rules::keywords())
+        .collect()
 }
 
 /// A path and the text of its file.
 type File = (String, String);
 
-/// Splits `files` into the configurations of nodes. Each but the first has the proxy that shows its beginning:
-/// haproxy refuses a configuration that has a proxy twice.
+/// Splits `files` into the configurations of nodes. Each but the first has the proxy that shows its
+/// beginning: haproxy refuses a configuration that has a proxy twice.
 pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
     let mut nodes = Vec::new();
     let (mut start, mut end, mut reason) = (0, 0, None);
@@ -82,14 +93,18 @@ pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
             // The files before this one in its directory belong to it, unless they have that proxy.
             let directory = |at: usize| Path::new(&files[at].0).parent();
             let is_of_earlier_node = |at: &usize| {
-                directory(*at) != directory(index) || syntax::proxy_titles(&files[*at].1).contains(repeated)
+                directory(*at) != directory(index)
+                    || syntax::proxy_titles(&files[*at].1).contains(repeated)
             };
             let first = (start..index).rfind(is_of_earlier_node).map(|at| at + 1);
             let first = first.filter(|first| directory(first - 1) != directory(index));
             end = end.min(first.unwrap_or(end));
             nodes.push((&files[start..end], reason.replace(repeated.clone())));
             start = end;
-            known = files[start..index].iter().flat_map(|(_, text)| syntax::proxy_titles(text)).collect();
+            known = files[start..index]
+                .iter()
+                .flat_map(|(_, text)| syntax::proxy_titles(text))
+                .collect();
         }
         // A file with only `global` and `defaults` belongs to the proxies after it.
         if !proxies.is_empty() {
@@ -103,7 +118,11 @@ pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
 
 /// Reads the files of one node. Returns their services, and the options of `[proxy]` and `[log]`.
 pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
-    let sections = syntax::read(files.iter().flat_map(|(_, text)| text.lines()), host, report);
+    let sections = syntax::read(
+        files.iter().flat_map(|(_, text)| text.lines()),
+        host,
+        report,
+    );
     let mut options = Options::default();
     for section in &sections {
         let header = &section.header;
@@ -113,16 +132,23 @@ pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> (Vec<
             "resolvers" => {
                 header.remark(Severity::Note, "chinthe uses the host's resolver", report);
             }
-            "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-profile"
-            | "traces" => {
+            "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring"
+            | "log-profile" | "traces" => {
                 header.remark(Severity::Note, "not needed for TCP", report);
             }
             _ => header.remark(Severity::LeftOut, "not supported", report),
         }
     }
     let proxies = proxy::inherit(&sections, report);
-    let services =
-        service::services(&proxies, Surroundings { host, sections: &sections }, &mut options, report);
+    let services = service::services(
+        &proxies,
+        Surroundings {
+            host,
+            sections: &sections,
+        },
+        &mut options,
+        report,
+    );
     logs::report_differences(&sections, &options, report);
     (services, options)
 }

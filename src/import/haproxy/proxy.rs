@@ -1,4 +1,5 @@
-//! `frontend`, `backend` and `listen` sections with the lines that they inherit from `defaults`. haproxy calls them proxies.
+//! `frontend`, `backend` and `listen` sections with the lines that they inherit from `defaults`.
+//! haproxy calls them proxies.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -43,11 +44,16 @@ impl<'s> Proxy<'s> {
     }
 
     pub(super) fn has(&self, keyword: &str) -> bool {
-        self.section.lines.iter().any(|line| line.word(0) == keyword)
+        self.section
+            .lines
+            .iter()
+            .any(|line| line.word(0) == keyword)
     }
 
     pub(super) fn has_servers(&self) -> bool {
-        ["server", "server-template", "dispatch"].iter().any(|keyword| self.has(keyword))
+        ["server", "server-template", "dispatch"]
+            .iter()
+            .any(|keyword| self.has(keyword))
     }
 
     /// Whether `line` is in the section itself, not in its `defaults`.
@@ -62,7 +68,8 @@ impl<'s> Proxy<'s> {
     }
 }
 
-/// Returns all proxies. Each inherits from the `defaults` that it names, or else from the latest ones.
+/// Returns all proxies. Each inherits from the `defaults` that it names, or else from the latest
+/// ones.
 pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut Report) -> Vec<Proxy<'s>> {
     let mut latest: Rc<Vec<&Line>> = Rc::default();
     let mut named: HashMap<&str, Rc<Vec<&Line>>> = HashMap::new();
@@ -73,7 +80,11 @@ pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut Report) -> Vec<P
         if !matches!(kind, "defaults" | "frontend" | "backend" | "listen") {
             continue;
         }
-        let from = header.words.iter().position(|word| word.text == "from").map(|at| header.word(at + 1));
+        let from = header
+            .words
+            .iter()
+            .position(|word| word.text == "from")
+            .map(|at| header.word(at + 1));
         let inherited = match from.map(|name| (name, named.get(name))) {
             Some((_, Some(defaults))) => Rc::clone(defaults),
             Some((name, None)) => {
@@ -86,13 +97,18 @@ pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut Report) -> Vec<P
             None => Rc::clone(&latest),
         };
         if kind != "defaults" {
-            proxies.push(Proxy { section, defaults: inherited });
+            proxies.push(Proxy {
+                section,
+                defaults: inherited,
+            });
             continue;
         }
         let mut lines = merge(&inherited, &section.lines, report);
         if lines.len() > MAX_DEFAULTS {
-            report
-                .left_out(lines[MAX_DEFAULTS].number, "the lines from here on: there are too many defaults");
+            report.left_out(
+                lines[MAX_DEFAULTS].number,
+                "the lines from here on: there are too many defaults",
+            );
             lines.truncate(MAX_DEFAULTS);
         }
         latest = Rc::new(lines);
@@ -107,26 +123,36 @@ pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut Report) -> Vec<P
 fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut Report) -> Vec<&'s Line> {
     let mut lines: Vec<Option<&Line>> = Vec::new();
     let mut latest: HashMap<String, usize> = HashMap::new();
-    for line in inherited.iter().copied().filter(|line| !is_replaced_rule(line, own)).chain(own) {
+    for line in inherited
+        .iter()
+        .copied()
+        .filter(|line| !is_replaced_rule(line, own))
+        .chain(own)
+    {
         let is_removal = line.word(0) == "no";
         if is_removal && line.word(1) == "log" {
             for known in &mut lines {
                 known.take_if(|known| known.word(0) == "log");
             }
         }
-        let previous = key(line, usize::from(is_removal)).and_then(|key| latest.insert(key, lines.len()));
+        let previous =
+            key(line, usize::from(is_removal)).and_then(|key| latest.insert(key, lines.len()));
         if let Some(replaced) = previous.and_then(|previous| lines[previous].take())
             && previous >= Some(inherited.len())
         {
             let (_, number) = report.locate(line.number);
-            report.note(replaced.number, format!("{}: line {number} replaces it", replaced.quote()));
+            report.note(
+                replaced.number,
+                format!("{}: line {number} replaces it", replaced.quote()),
+            );
         }
         lines.push((!is_removal).then_some(line));
     }
     lines.into_iter().flatten().collect()
 }
 
-/// Whether an inherited line is a rule of a health check, and the section begins its own list of rules.
+/// Whether an inherited line is a rule of a health check, and the section begins its own list of
+/// rules.
 fn is_replaced_rule(line: &Line, own: &[Line]) -> bool {
     let is_rule = |line: &Line| {
         matches!(line.word(0), "tcp-check" | "http-check")

@@ -14,9 +14,12 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Reads the arguments of `option httpchk`: nothing, the path, or the method, the path, the version and the host. Old files
-    /// have headers and a body after the version.
-    pub(super) fn of_option(arguments: &[&str], formats: &Formats<'_>) -> Result<Self, &'static str> {
+    /// Reads the arguments of `option httpchk`: nothing, the path, or the method, the path, the
+    /// version and the host. Old files have headers and a body after the version.
+    pub(super) fn of_option(
+        arguments: &[&str],
+        formats: &Formats<'_>,
+    ) -> Result<Self, &'static str> {
         let mut request = Self::default();
         let (method, path, rest) = match arguments {
             [] => return Ok(request),
@@ -33,14 +36,18 @@ impl Request {
                 request.version = lines.next().map(|version| version.trim().to_owned());
                 for line in lines {
                     let (name, value) = line.split_once(':').ok_or(OTHER_CHECK)?;
-                    request.headers.push((name.to_owned(), formats.expand(value.trim())?));
+                    request
+                        .headers
+                        .push((name.to_owned(), formats.expand(value.trim())?));
                 }
                 request.body = Some(body.to_owned()).filter(|body| !body.is_empty());
             }
             [version, host @ ..] if host.len() < 2 => {
                 request.version = Some((*version).to_owned());
                 if let [host] = host {
-                    request.headers.push(("host".to_owned(), formats.expand(host)?));
+                    request
+                        .headers
+                        .push(("host".to_owned(), formats.expand(host)?));
                 }
             }
             _ => return Err(OTHER_CHECK),
@@ -49,7 +56,10 @@ impl Request {
     }
 
     /// Reads the arguments of `http-check send`.
-    pub(super) fn of_rule(mut words: Words<'_>, formats: &Formats<'_>) -> Result<Self, &'static str> {
+    pub(super) fn of_rule(
+        mut words: Words<'_>,
+        formats: &Formats<'_>,
+    ) -> Result<Self, &'static str> {
         let mut request = Self::default();
         while let Some(word) = words.keyword()? {
             let value = words.value()?.to_owned();
@@ -58,7 +68,9 @@ impl Request {
                 "uri" => request.path = Some(value),
                 "uri-lf" => request.path = Some(formats.expand(&value)?),
                 "ver" => request.version = Some(value),
-                "hdr" => request.headers.push((value, formats.expand(words.value()?)?)),
+                "hdr" => request
+                    .headers
+                    .push((value, formats.expand(words.value()?)?)),
                 "body" => request.body = Some(value),
                 "body-lf" => request.body = Some(formats.expand(&value)?),
                 _ => {}
@@ -69,13 +81,27 @@ impl Request {
 
     /// Refuses the headers that haproxy rewrites in other ways than [`text`](Self::text) does.
     fn unless_rewritten(self) -> Result<Self, &'static str> {
-        let values = |wanted| self.headers.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted));
-        let is_usual =
-            |value: &str| matches!(&*value.to_ascii_lowercase(), "close" | "keep-alive" | "upgrade");
+        let values = |wanted| {
+            self.headers
+                .iter()
+                .filter(move |(name, _)| name.eq_ignore_ascii_case(wanted))
+        };
+        let is_usual = |value: &str| {
+            matches!(
+                &*value.to_ascii_lowercase(),
+                "close" | "keep-alive" | "upgrade"
+            )
+        };
         let is_rewritten = values("te").next().is_some()
             || values("connection").any(|(_, value)| !is_usual(value))
-            || ["connection", "content-length"].into_iter().any(|name| values(name).count() > 1);
-        if is_rewritten { Err(OTHER_CHECK) } else { Ok(self) }
+            || ["connection", "content-length"]
+                .into_iter()
+                .any(|name| values(name).count() > 1);
+        if is_rewritten {
+            Err(OTHER_CHECK)
+        } else {
+            Ok(self)
+        }
     }
 
     /// This request, with the parts that it doesn't name from an earlier line.
@@ -84,19 +110,32 @@ impl Request {
             method: self.method.or(earlier.method),
             path: self.path.or(earlier.path),
             version: self.version.or(earlier.version),
-            headers: if self.headers.is_empty() { earlier.headers } else { self.headers },
+            headers: if self.headers.is_empty() {
+                earlier.headers
+            } else {
+                self.headers
+            },
             body: self.body.or(earlier.body),
         }
     }
 
     /// The path. In a whole URL, haproxy replaces the host by the `Host` header.
     fn target(&self) -> String {
-        let path = self.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
-        let host =
-            self.headers.iter().rfind(|(name, value)| name.eq_ignore_ascii_case("host") && !value.is_empty());
+        let path = self
+            .path
+            .as_deref()
+            .filter(|path| !path.is_empty())
+            .unwrap_or("/");
+        let host = self
+            .headers
+            .iter()
+            .rfind(|(name, value)| name.eq_ignore_ascii_case("host") && !value.is_empty());
         match (path.split_once("://"), host) {
             (Some((scheme, rest)), Some((_, host))) if !scheme.contains('/') => {
-                format!("{scheme}://{host}{}", rest.find('/').map_or("", |start| &rest[start..]))
+                format!(
+                    "{scheme}://{host}{}",
+                    rest.find('/').map_or("", |start| &rest[start..])
+                )
             }
             _ => path.to_owned(),
         }
@@ -109,7 +148,9 @@ impl Request {
         // haproxy reads only these places of a version. It sends every other version as it is.
         let written = self.version.as_deref().unwrap_or("HTTP/1.0");
         let (version, is_old) = match written.as_bytes() {
-            [_, _, _, _, _, major, _, minor] if (*major, *minor) >= (b'1', b'1') => ("HTTP/1.1", false),
+            [_, _, _, _, _, major, _, minor] if (*major, *minor) >= (b'1', b'1') => {
+                ("HTTP/1.1", false)
+            }
             [_, _, _, _, _, b'2'] => ("HTTP/1.1", true),
             _ => (written, true),
         };
@@ -126,7 +167,12 @@ impl Request {
         if !body.is_empty() || !matches!(method, "GET" | "HEAD" | "OPTIONS" | "DELETE") {
             lines.push(format!("content-length: {}", body.len()));
         }
-        if !is_old && !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("connection")) {
+        if !is_old
+            && !self
+                .headers
+                .iter()
+                .any(|(name, _)| name.eq_ignore_ascii_case("connection"))
+        {
             lines.push("connection: close".to_owned());
         }
         format!("{}\r\n\r\n{body}", lines.join("\r\n"))

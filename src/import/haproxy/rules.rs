@@ -1,4 +1,5 @@
-//! The rules of `tcp-check` and `http-check`. Each word of a rule is converted, or the rule is refused.
+//! The rules of `tcp-check` and `http-check`. Each word of a rule is converted, or the rule is
+//! refused.
 
 use std::net::IpAddr;
 
@@ -31,7 +32,10 @@ const RULES: [(&str, &str); 16] = [
     ("tcp-check set-var", ""),
     ("tcp-check unset-var", ""),
     ("http-check connect", CONNECT),
-    ("http-check send", "meth uri uri-lf ver hdr body body-lf comment"),
+    (
+        "http-check send",
+        "meth uri uri-lf ver hdr body body-lf comment",
+    ),
     (
         "http-check expect",
         "! min-recv comment ok-status error-status tout-status on-success on-error status-code status rstatus string rstring \
@@ -46,8 +50,11 @@ const RULES: [(&str, &str); 16] = [
 /// All rules, alone and with each of their keywords.
 pub(super) fn keywords() -> impl Iterator<Item = String> {
     RULES.iter().flat_map(|(rule, words)| {
-        std::iter::once((*rule).to_owned())
-            .chain(words.split_whitespace().map(move |word| format!("{rule} {word}")))
+        std::iter::once((*rule).to_owned()).chain(
+            words
+                .split_whitespace()
+                .map(move |word| format!("{rule} {word}")),
+        )
     })
 }
 
@@ -61,12 +68,18 @@ pub(super) struct Words<'s> {
 impl<'s> Words<'s> {
     /// The next word, which has to be a keyword of the rule. `!string` is two words.
     pub(super) fn keyword(&mut self) -> Result<Option<&'s str>, &'static str> {
-        let Some(mut word) = self.rest.pop() else { return Ok(None) };
+        let Some(mut word) = self.rest.pop() else {
+            return Ok(None);
+        };
         if let Some(negated) = word.strip_prefix('!').filter(|negated| !negated.is_empty()) {
             self.rest.push(negated);
             word = "!";
         }
-        if contains(self.keywords, word) { Ok(Some(word)) } else { Err(OTHER_CHECK) }
+        if contains(self.keywords, word) {
+            Ok(Some(word))
+        } else {
+            Err(OTHER_CHECK)
+        }
     }
 
     pub(super) fn value(&mut self) -> Result<&'s str, &'static str> {
@@ -109,8 +122,14 @@ pub(super) const CODES: std::ops::Range<u16> = 100..1000;
 pub(super) fn read(line: &Line, formats: &mut Formats<'_>) -> Result<Vec<Rule>, &'static str> {
     let action = line.word(1).split('(').next().unwrap_or_default();
     let name = format!("{} {action}", line.word(0));
-    let (_, keywords) = RULES.iter().find(|(known, _)| *known == name).ok_or(OTHER_CHECK)?;
-    let mut words = Words { rest: line.after(2).collect(), keywords };
+    let (_, keywords) = RULES
+        .iter()
+        .find(|(known, _)| *known == name)
+        .ok_or(OTHER_CHECK)?;
+    let mut words = Words {
+        rest: line.after(2).collect(),
+        keywords,
+    };
     words.rest.reverse();
     let is_http = line.word(0) == "http-check";
     let rules = match action {
@@ -119,8 +138,12 @@ pub(super) fn read(line: &Line, formats: &mut Formats<'_>) -> Result<Vec<Rule>, 
         "expect" => return read_expect(words, is_http, formats),
         "send" => vec![send_step(words.value()?)],
         "send-lf" => vec![send_step(&formats.expand(words.value()?)?)],
-        "send-binary" | "send-binary-lf" => vec![step("send_hex", &formats.expand(words.value()?)?)],
-        "set-var" => formats.assign(line.word(1), Some(words.value()?)).map(|()| Vec::new())?,
+        "send-binary" | "send-binary-lf" => {
+            vec![step("send_hex", &formats.expand(words.value()?)?)]
+        }
+        "set-var" => formats
+            .assign(line.word(1), Some(words.value()?))
+            .map(|()| Vec::new())?,
         "unset-var" => formats.assign(line.word(1), None).map(|()| Vec::new())?,
         "comment" => words.value().map(|_| Vec::new())?,
         _ => Vec::new(),
@@ -135,9 +158,12 @@ pub(super) fn read(line: &Line, formats: &mut Formats<'_>) -> Result<Vec<Rule>, 
 /// Reads `addr`: an IP address, with or without a port.
 pub(super) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
     const NO_ADDRESS: &str = "the address of a health check has to be an IP address";
-    let (host, port) =
-        super::server::parse_address(&text.replacen("localhost", "127.0.0.1", 1), 1).ok_or(NO_ADDRESS)?;
-    let address = host.trim_matches(['[', ']']).parse().map_err(|_| NO_ADDRESS)?;
+    let (host, port) = super::server::parse_address(&text.replacen("localhost", "127.0.0.1", 1), 1)
+        .ok_or(NO_ADDRESS)?;
+    let address = host
+        .trim_matches(['[', ']'])
+        .parse()
+        .map_err(|_| NO_ADDRESS)?;
     Ok((address, super::server::split_port(text).1.map(|_| port)))
 }
 
@@ -174,19 +200,24 @@ fn read_expect(
         match word {
             "!" => is_negated = !is_negated,
             "min-recv" => {
-                least = usize::try_from(words.value()?.parse::<i32>().map_err(|_| OTHER_CHECK)?).ok();
+                least =
+                    usize::try_from(words.value()?.parse::<i32>().map_err(|_| OTHER_CHECK)?).ok();
             }
             "ok-status" if words.value()? == "L7OKC" => {
                 return Err("chinthe drains only by `http-check disable-on-404`");
             }
             "ok-status" => {}
             // These only change haproxy's logs.
-            "comment" | "error-status" | "tout-status" | "on-success" | "on-error" | "status-code" => {
+            "comment" | "error-status" | "tout-status" | "on-success" | "on-error"
+            | "status-code" => {
                 _ = words.value()?;
             }
             _ if test.is_some() => return Err(OTHER_CHECK),
             "hdr" | "fhdr" => {
-                test = Some((word, read_header(&mut words, word == "hdr", formats, &mut cells)?));
+                test = Some((
+                    word,
+                    read_header(&mut words, word == "hdr", formats, &mut cells)?,
+                ));
             }
             _ => test = Some((word, words.value()?.to_owned())),
         }
@@ -196,25 +227,39 @@ fn read_expect(
     // haproxy doesn't decide before the answer is as long as a fixed text.
     let (key, value, length) = match kind {
         "status" | "rstatus" => {
-            return Ok(vec![Rule::Status(codes(kind, &pattern, is_negated).ok_or(OTHER_CHECK)?)]);
+            return Ok(vec![Rule::Status(
+                codes(kind, &pattern, is_negated).ok_or(OTHER_CHECK)?,
+            )]);
         }
         "hdr" | "fhdr" => ("expect_header", pattern, None),
         "string" => (key, literal(&pattern), Some(bytes(&pattern).len())),
-        "rstring" => (key, from_pcre(&pattern).ok_or("chinthe can't read this regular expression")?, Some(1)),
+        "rstring" => (
+            key,
+            from_pcre(&pattern).ok_or("chinthe can't read this regular expression")?,
+            Some(1),
+        ),
         "binary" => ("expect_hex", pattern.clone(), Some(pattern.len() / 2)),
         _ => return Err(OTHER_CHECK),
     };
     cells.extend(is_negated.then(|| "negate = true".to_owned()));
-    cells
-        .extend(least.zip(length).map(|(least, length)| format!("min_bytes = {}", least.max(length).max(1))));
+    cells.extend(
+        least
+            .zip(length)
+            .map(|(least, length)| format!("min_bytes = {}", least.max(length).max(1))),
+    );
     // An answer without a body fails every rule about the body.
-    let accepts_empty = Pattern::new(&value).is_ok_and(|pattern| pattern.is_match(b"") != is_negated);
+    let accepts_empty =
+        Pattern::new(&value).is_ok_and(|pattern| pattern.is_match(b"") != is_negated);
     let any_body = (key == "expect_body" && accepts_empty).then(|| step(key, "(?s-u)."));
-    Ok(any_body.into_iter().chain([step_with(key, &value, &cells)]).map(Rule::Step).collect())
+    Ok(any_body
+        .into_iter()
+        .chain([step_with(key, &value, &cells)])
+        .map(Rule::Step)
+        .collect())
 }
 
-/// Reads `name [-m METHOD] NAME [value [-m METHOD] VALUE]`. Returns the expression for the name, and adds those for the value.
-/// `name-lf` and `value-lf` are followed by a format.
+/// Reads `name [-m METHOD] NAME [value [-m METHOD] VALUE]`. Returns the expression for the name,
+/// and adds those for the value. `name-lf` and `value-lf` are followed by a format.
 fn read_header(
     words: &mut Words<'_>,
     is_list: bool,
@@ -227,15 +272,27 @@ fn read_header(
         if !is_format && !words.take(keyword) {
             return Ok(None);
         }
-        let method = if words.take("-m") { words.keyword()? } else { Some("str") };
+        let method = if words.take("-m") {
+            words.keyword()?
+        } else {
+            Some("str")
+        };
         let text = words.value()?;
-        let text = &if is_format { formats.expand(text)? } else { text.to_owned() };
+        let text = &if is_format {
+            formats.expand(text)?
+        } else {
+            text.to_owned()
+        };
         Ok(Some(match method {
             Some("str") => (literal(text), true, true),
             Some("beg") => (literal(text), true, false),
             Some("end") => (literal(text), false, true),
             Some("sub") => (literal(text), false, false),
-            Some("reg") => (format!("(?:{})", from_pcre(text).ok_or(OTHER_CHECK)?), false, false),
+            Some("reg") => (
+                format!("(?:{})", from_pcre(text).ok_or(OTHER_CHECK)?),
+                false,
+                false,
+            ),
             _ => return Err(OTHER_CHECK),
         }))
     };
@@ -245,11 +302,21 @@ fn read_header(
         return Err(OTHER_CHECK);
     }
     if let Some((value, starts, ends)) = read(words, "value")? {
-        let value = [if starts { "^" } else { "" }, &value, if ends { "$" } else { "" }].concat();
+        let value = [
+            if starts { "^" } else { "" },
+            &value,
+            if ends { "$" } else { "" },
+        ]
+        .concat();
         cells.push(format!("value = {}", quoted(&value)));
         cells.extend(is_list.then(|| "list = true".to_owned()));
     }
-    Ok([if starts { "" } else { ".*" }, &name, if ends { "" } else { ".*" }].concat())
+    Ok([
+        if starts { "" } else { ".*" },
+        &name,
+        if ends { "" } else { ".*" },
+    ]
+    .concat())
 }
 
 /// The codes that `status` or `rstatus` accepts.
@@ -257,7 +324,9 @@ fn codes(kind: &str, pattern: &str, is_negated: bool) -> Option<Vec<u16>> {
     if kind == "rstatus" {
         let pattern = Pattern::new(&from_pcre(pattern)?).ok()?;
         return Some(
-            CODES.filter(|code| pattern.is_match(code.to_string().as_bytes()) != is_negated).collect(),
+            CODES
+                .filter(|code| pattern.is_match(code.to_string().as_bytes()) != is_negated)
+                .collect(),
         );
     }
     let range = |part: &str| {
@@ -265,24 +334,37 @@ fn codes(kind: &str, pattern: &str, is_negated: bool) -> Option<Vec<u16>> {
         Some(first.trim().parse::<u16>().ok()?..=last.trim().parse().ok()?)
     };
     let ranges = pattern.split(',').map(range).collect::<Option<Vec<_>>>()?;
-    Some(CODES.filter(|code| ranges.iter().any(|range| range.contains(code)) != is_negated).collect())
+    Some(
+        CODES
+            .filter(|code| ranges.iter().any(|range| range.contains(code)) != is_negated)
+            .collect(),
+    )
 }
 
 /// The codes as numbers and ranges: `200,300-399`.
 pub(super) fn codes_text(codes: &[u16]) -> String {
-    let ranges = codes.chunk_by(|one, next| one + 1 == *next).map(|range| match range {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => range[0].to_string(),
-    });
+    let ranges = codes
+        .chunk_by(|one, next| one + 1 == *next)
+        .map(|range| match range {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => range[0].to_string(),
+        });
     ranges.collect::<Vec<_>>().join(",")
 }
 
-/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary, or if it is blank.
-/// An option can't be a blank text.
+/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary,
+/// or if it is blank. An option can't be a blank text.
 pub(super) fn send_step(text: &str) -> String {
     let bytes = bytes(text);
     if bytes == text.as_bytes() && !text.trim().is_empty() {
         return step("send", text);
     }
-    step("send_hex", &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))
+    step(
+        "send_hex",
+        &bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<Vec<_>>()
+            .join(" "),
+    )
 }

@@ -11,7 +11,9 @@ use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
-use super::keywords::{self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
+use super::keywords::{
+    self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE,
+};
 use chinthe_config::options as key;
 
 /// A server, as far as its health check depends on it.
@@ -27,7 +29,8 @@ pub(super) struct Server<'s> {
     pub(super) parameters: Parameters<'s>,
 }
 
-/// The parameters of a `bind` or `server` line. A later one replaces an earlier one with the same name.
+/// The parameters of a `bind` or `server` line. A later one replaces an earlier one with the same
+/// name.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Parameters<'s>(Vec<Parameter<'s>>);
 
@@ -45,19 +48,33 @@ struct Parameter<'s> {
 }
 
 impl<'s> Parameters<'s> {
-    /// Adds the parameters that start at the word `start`. Those in `with_value` are followed by a value.
+    /// Adds the parameters that start at the word `start`. Those in `with_value` are followed by a
+    /// value.
     pub(super) fn add(&mut self, line: &'s Line, start: usize, with_value: &str) {
         let is_default = line.word(0) == "default-server";
         let mut words = line.after(start);
         while let Some(name) = words.next() {
-            let value = if contains(with_value, name) { words.next() } else { None };
-            let removed = if name == "enabled" { Some("disabled") } else { name.strip_prefix("no-") };
-            let removed = removed.filter(|name| with_value == SERVER_WITH_VALUE && contains(REMOVABLE, name));
+            let value = if contains(with_value, name) {
+                words.next()
+            } else {
+                None
+            };
+            let removed = if name == "enabled" {
+                Some("disabled")
+            } else {
+                name.strip_prefix("no-")
+            };
+            let removed =
+                removed.filter(|name| with_value == SERVER_WITH_VALUE && contains(REMOVABLE, name));
             let replaced = removed.unwrap_or(name);
             self.0.retain(|known| known.words[0] != replaced);
             if removed.is_none() {
                 let words = std::iter::once(name).chain(value).collect();
-                self.0.push(Parameter { line: line.number, is_default, words });
+                self.0.push(Parameter {
+                    line: line.number,
+                    is_default,
+                    words,
+                });
             }
         }
     }
@@ -71,7 +88,12 @@ impl<'s> Parameters<'s> {
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&'s str> {
-        self.0.iter().find(|parameter| parameter.words[0] == name)?.words.get(1).copied()
+        self.0
+            .iter()
+            .find(|parameter| parameter.words[0] == name)?
+            .words
+            .get(1)
+            .copied()
     }
 
     /// Converts or reports all parameters of `owner` with the help of `tables`.
@@ -83,8 +105,17 @@ impl<'s> Parameters<'s> {
         options: &mut Options,
         report: &mut Report,
     ) {
-        for Parameter { line, is_default, words } in &self.0 {
-            let owner = if *is_default { "`default-server`" } else { owner };
+        for Parameter {
+            line,
+            is_default,
+            words,
+        } in &self.0
+        {
+            let owner = if *is_default {
+                "`default-server`"
+            } else {
+                owner
+            };
             let quoted = format!("`{}` of {owner}", words.join(" "));
             if let Some((severity, reason)) = keywords::convert(tables, words, context, options) {
                 service.remark(*line, severity, &quoted, reason, report);
@@ -93,7 +124,8 @@ impl<'s> Parameters<'s> {
     }
 }
 
-/// Whether a `server`, `server-template` or `dispatch` line leaves the port, or a part of it, to the listener.
+/// Whether a `server`, `server-template` or `dispatch` line leaves the port, or a part of it, to
+/// the listener.
 pub(super) fn has_relative_port(line: &Line) -> bool {
     let (_, port) = split_port(address(line));
     port.is_none_or(|port| port.starts_with(['+', '-']))
@@ -125,8 +157,8 @@ fn address(line: &Line) -> &str {
     })
 }
 
-/// Adds the backend of a `server`, `server-template` or `dispatch` line to `service`. `position` is its number in the section, and
-/// `port` that of the listener.
+/// Adds the backend of a `server`, `server-template` or `dispatch` line to `service`. `position` is
+/// its number in the section, and `port` that of the listener.
 pub(super) fn read(
     line: &Line,
     mut parameters: Parameters<'_>,
@@ -135,7 +167,11 @@ pub(super) fn read(
     service: &mut Service,
     report: &mut Report,
 ) {
-    let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
+    let name = if line.word(0) == "dispatch" {
+        "dispatch"
+    } else {
+        line.word(1)
+    };
     let owner = format!("server {name}");
     if parameters.has("disabled") {
         report.for_operator(
@@ -145,31 +181,56 @@ pub(super) fn read(
         return;
     }
     let Some((host, port)) = parse_address(address(line), port) else {
-        let reason = format!("`{}` is not an address with a TCP port; add it as a backend", address(line));
+        let reason = format!(
+            "`{}` is not an address with a TCP port; add it as a backend",
+            address(line)
+        );
         service.remark(line.number, Severity::Decide, &owner, &reason, report);
         return;
     };
     if parameters.has("send-proxy-v2") {
-        parameters.0.retain(|parameter| parameter.words != ["send-proxy"]);
+        parameters
+            .0
+            .retain(|parameter| parameter.words != ["send-proxy"]);
     }
     let mut options = Options::default();
     let is_record = host.starts_with('_') && split_port(address(line)).1.is_none();
     // A service record (SRV) has the ports.
-    let address = if is_record { host.clone() } else { format!("{host}:{port}") };
+    let address = if is_record {
+        host.clone()
+    } else {
+        format!("{host}:{port}")
+    };
     options.set_text(key::SERVICE_BACKEND_ADDRESS, &address);
     let (is_checked, is_encrypted) = (parameters.is_checked(), check.is_encrypted(&parameters));
-    let context = Context { is_http: true, is_checked, is_encrypted, ..Context::default() };
-    parameters.apply((&[SERVER, SERVER_CHECK], context), &owner, service, &mut options, report);
+    let context = Context {
+        is_http: true,
+        is_checked,
+        is_encrypted,
+        ..Context::default()
+    };
+    parameters.apply(
+        (&[SERVER, SERVER_CHECK], context),
+        &owner,
+        service,
+        &mut options,
+        report,
+    );
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let is_name = ip.is_none();
     if is_name
-        && let Some(header) =
-            parameters.value("resolvers").and_then(|name| surroundings.resolvers_with_name_servers(name))
+        && let Some(header) = parameters
+            .value("resolvers")
+            .and_then(|name| surroundings.resolvers_with_name_servers(name))
     {
         let reason = "chinthe asks the host's resolver, not these name servers; make sure that it finds the servers' names";
         header.remark(Severity::LeftOut, reason, report);
     }
-    if is_encrypted && parameters.value("verify").or(surroundings.global("ssl-server-verify")) != Some("none")
+    if is_encrypted
+        && parameters
+            .value("verify")
+            .or(surroundings.global("ssl-server-verify"))
+            != Some("none")
     {
         report.left_out(
             line.number,
@@ -184,9 +245,15 @@ pub(super) fn read(
     }
     if line.word(0) == "server-template" {
         let (severity, text) = if is_name {
-            (Severity::Note, "one backend, which has all addresses of the name")
+            (
+                Severity::Note,
+                "one backend, which has all addresses of the name",
+            )
         } else {
-            (Severity::LeftOut, "one backend instead of several with the same address")
+            (
+                Severity::LeftOut,
+                "one backend instead of several with the same address",
+            )
         };
         line.remark(severity, text, report);
     } else if is_name {
@@ -195,16 +262,40 @@ pub(super) fn read(
             format!("{owner}: if its name has several addresses, chinthe uses all of them"),
         );
     }
-    let id = parameters.value("id").and_then(|id| id.parse().ok()).unwrap_or(position);
-    let server = Server { name, id, ip, port, is_record, parameters };
-    if is_checked && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options) {
-        service.remark(line.number, Severity::Decide, &format!("`{parameter}` of {owner}"), reason, report);
+    let id = parameters
+        .value("id")
+        .and_then(|id| id.parse().ok())
+        .unwrap_or(position);
+    let server = Server {
+        name,
+        id,
+        ip,
+        port,
+        is_record,
+        parameters,
+    };
+    if is_checked
+        && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options)
+    {
+        service.remark(
+            line.number,
+            Severity::Decide,
+            &format!("`{parameter}` of {owner}"),
+            reason,
+            report,
+        );
     }
     let mut own = options.take(key::SERVICE_BACKEND);
     own.extend(options.take(key::SERVICE_CHECK));
     service.options.extend(options);
-    let name = unique_name(&valid_name(name), |name| service.backends.iter().any(|known| known.name == name));
-    service.backends.push(Backend { name, is_checked, options: own });
+    let name = unique_name(&valid_name(name), |name| {
+        service.backends.iter().any(|known| known.name == name)
+    });
+    service.backends.push(Backend {
+        name,
+        is_checked,
+        options: own,
+    });
 }
 
 /// Splits `host:port`. `2001:db8::11:80` is the port 80 at `2001:db8::11`.
@@ -219,7 +310,10 @@ pub(super) fn split_port(text: &str) -> (&str, Option<&str>) {
 /// Converts an address from haproxy's format into a host and a port.
 pub(super) fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
-    let text = prefixes.iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
+    let text = prefixes
+        .iter()
+        .find_map(|prefix| text.strip_prefix(prefix))
+        .unwrap_or(text);
     let (host, port) = split_port(text);
     let port = match port {
         None => listener,
@@ -228,10 +322,14 @@ pub(super) fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> 
         }
         Some(port) => port.parse().ok()?,
     };
-    let host =
-        if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.to_owned() };
+    let host = if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    };
     // With an unspecified address, haproxy connects to the address that the client has used.
-    let is_usable =
-        |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Address(at) if at.ip().is_unspecified());
-    parse_endpoint(&format!("{host}:{port}"), None).filter(is_usable).map(|_| (host, port))
+    let is_usable = |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Address(at) if at.ip().is_unspecified());
+    parse_endpoint(&format!("{host}:{port}"), None)
+        .filter(is_usable)
+        .map(|_| (host, port))
 }

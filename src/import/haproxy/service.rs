@@ -10,7 +10,8 @@ use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    self, ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
+    self, ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, NO_ROUTING, Row, SERVER_WITH_VALUE,
+    UNKNOWN,
 };
 use super::logs::is_log_server;
 use super::proxy::{CHECKS, Proxy};
@@ -56,30 +57,53 @@ pub(super) fn services(
         let mut common = Service::new(report.file, front.header().number, front.title());
         bind::read(front, &lines, &mut common, report);
         if common.listen.is_empty() {
-            report.left_out(common.line, format!("{}: there is no address to listen on", front.title()));
+            report.left_out(
+                common.line,
+                format!("{}: there is no address to listen on", front.title()),
+            );
             continue;
         }
-        let has_log_server = lines.iter().filter(|line| line.word(0) == "log").any(|line| {
-            let is_global = line.word(1) == "global" && globals.get(key::LOG_SYSLOG).is_some();
-            is_global || is_log_server(&line.after(1).collect::<Vec<_>>())
-        });
+        let has_log_server = lines
+            .iter()
+            .filter(|line| line.word(0) == "log")
+            .any(|line| {
+                let is_global = line.word(1) == "global" && globals.get(key::LOG_SYSLOG).is_some();
+                is_global || is_log_server(&line.after(1).collect::<Vec<_>>())
+            });
         let first = services.len();
         for (index, route) in routes.iter().enumerate() {
-            let suffix = if index == 0 { String::new() } else { format!("-{}", route.back.name()) };
+            let suffix = if index == 0 {
+                String::new()
+            } else {
+                format!("-{}", route.back.name())
+            };
             common.name = format!("{}{suffix}", front.name());
-            for mut service in service(front, &lines, route, &common, (has_log_server, surroundings), report)
-            {
+            for mut service in service(
+                front,
+                &lines,
+                route,
+                &common,
+                (has_log_server, surroundings),
+                report,
+            ) {
                 let is_taken = |name: &str| services.iter().any(|known| known.name == name);
                 service.name = unique_name(&valid_name(&service.name), is_taken);
                 globals.extend(service.options.take(key::PROXY));
                 globals.extend(service.options.take(key::LOG));
-                used.entry(route.back.name()).or_default().push(services.len());
+                used.entry(route.back.name())
+                    .or_default()
+                    .push(services.len());
                 services.push(service);
             }
         }
         let is_limited = |service: &Service| {
-            let limits = [key::SERVICE_MAX_CONNECTIONS, key::SERVICE_MAX_CONNECTIONS_PER_SOURCE];
-            limits.into_iter().any(|limit| service.options.get(limit).is_some())
+            let limits = [
+                key::SERVICE_MAX_CONNECTIONS,
+                key::SERVICE_MAX_CONNECTIONS_PER_SOURCE,
+            ];
+            limits
+                .into_iter()
+                .any(|limit| service.options.get(limit).is_some())
         };
         report_shared_limit(
             front,
@@ -90,11 +114,21 @@ pub(super) fn services(
         );
     }
     for (name, positions) in &used {
-        let Some(back) = backends.get(name) else { continue };
+        let Some(back) = backends.get(name) else {
+            continue;
+        };
         let sharing = positions.iter().map(|position| &services[*position]);
-        report_shared_limit(back, "the `maxconn` of its servers", sharing, has_queue, report);
+        report_shared_limit(
+            back,
+            "the `maxconn` of its servers",
+            sharing,
+            has_queue,
+            report,
+        );
     }
-    for proxy in proxies.iter().filter(|proxy| proxy.kind() == "backend" && !used.contains_key(proxy.name()))
+    for proxy in proxies
+        .iter()
+        .filter(|proxy| proxy.kind() == "backend" && !used.contains_key(proxy.name()))
     {
         report.note(
             proxy.header().number,
@@ -113,7 +147,9 @@ fn report_shared_limit<'v>(
     report: &mut Report,
 ) {
     let limited = services.filter(|service| service.is_enabled() && is_limited(service));
-    let names: Vec<String> = limited.map(|service| format!("`{}`", service.name)).collect();
+    let names: Vec<String> = limited
+        .map(|service| format!("`{}`", service.name))
+        .collect();
     if names.len() > 1 {
         let text = format!(
             "{}: {limit} now counts for each of {} alone; divide it",
@@ -125,7 +161,12 @@ fn report_shared_limit<'v>(
 }
 
 fn has_queue(service: &Service) -> bool {
-    service.backends.iter().any(|backend| backend.options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some())
+    service.backends.iter().any(|backend| {
+        backend
+            .options
+            .get(key::SERVICE_BACKEND_MAX_CONNECTIONS)
+            .is_some()
+    })
 }
 
 /// The backends of `front`: first the one for all clients, then those that depend on conditions.
@@ -141,9 +182,16 @@ fn routes<'p, 's>(
     let mut default = front.has_servers().then_some(front);
     // The backend's name can be an expression.
     let mut unknown = Vec::new();
-    for line in lines.iter().filter(|line| matches!(line.word(0), "use_backend" | "default_backend")) {
+    for line in lines
+        .iter()
+        .filter(|line| matches!(line.word(0), "use_backend" | "default_backend"))
+    {
         let Some(&back) = backends.get(line.word(1)) else {
-            line.remark(Severity::LeftOut, "there is no backend with this name", report);
+            line.remark(
+                Severity::LeftOut,
+                "there is no backend with this name",
+                report,
+            );
             unknown.push(*line);
             continue;
         };
@@ -151,7 +199,10 @@ fn routes<'p, 's>(
             line.after(2).collect::<Vec<_>>()[..],
             [] | ["if", "TRUE"] | ["if", "{", "always_true", "}"]
         );
-        match conditional.iter_mut().find(|route| route.back.name() == back.name()) {
+        match conditional
+            .iter_mut()
+            .find(|route| route.back.name() == back.name())
+        {
             _ if line.word(0) == "default_backend" => default = Some(back),
             _ if !has_condition => {
                 // Later rules have no effect.
@@ -159,37 +210,55 @@ fn routes<'p, 's>(
                 break;
             }
             Some(route) => route.conditions.push(line),
-            None => conditional.push(Route { back, conditions: vec![line] }),
+            None => conditional.push(Route {
+                back,
+                conditions: vec![line],
+            }),
         }
     }
     if let ([only], Some(other)) = (&conditional[..], unconditional.or(default))
         && std::ptr::eq(only.back, other)
     {
         for line in &only.conditions {
-            line.remark(Severity::Note, "all other clients get this backend, too", report);
+            line.remark(
+                Severity::Note,
+                "all other clients get this backend, too",
+                report,
+            );
         }
         conditional.clear();
     }
-    let conditions = conditional.iter().flat_map(|route| route.conditions.iter().copied());
+    let conditions = conditional
+        .iter()
+        .flat_map(|route| route.conditions.iter().copied());
     let conditions = conditions.chain(unknown).collect();
-    let first = unconditional.or(default).map(|back| Route { back, conditions });
+    let first = unconditional
+        .or(default)
+        .map(|back| Route { back, conditions });
     first.into_iter().chain(conditional).collect()
 }
 
 fn report_without_backend(front: &Proxy<'_>, report: &mut Report) {
     let (line, title) = (front.header().number, front.title());
-    if front.has("stats") || front.lines(report).iter().any(|line| line.word(2) == "prometheus-exporter") {
+    if front.has("stats")
+        || front
+            .lines(report)
+            .iter()
+            .any(|line| line.word(2) == "prometheus-exporter")
+    {
         let text = "its port is closed; use chinthe's status page and `/metrics` at `admin.listen`";
         report.for_operator(line, format!("{title}: {text}"));
     } else if front.has("monitor-uri") {
-        let text = "its `monitor-uri` is gone; point its clients to chinthe's `/readyz` or `/active`";
+        let text =
+            "its `monitor-uri` is gone; point its clients to chinthe's `/readyz` or `/active`";
         report.left_out(line, format!("{title}: {text}"));
     } else {
         report.left_out(line, format!("{title}: it has no server and no backend"));
     }
 }
 
-/// Combines a frontend with one of its backends. Both are the same section if that has its own servers.
+/// Combines a frontend with one of its backends. Both are the same section if that has its own
+/// servers.
 ///
 /// The result is one service, or one for each port if the servers' ports depend on it.
 fn service(
@@ -202,10 +271,18 @@ fn service(
 ) -> Vec<Service> {
     let back = route.back;
     let is_one = std::ptr::eq(front, back);
-    let mut back_lines = if is_one { front_lines.to_vec() } else { back.lines(report) };
+    let mut back_lines = if is_one {
+        front_lines.to_vec()
+    } else {
+        back.lines(report)
+    };
     // These rules of a `listen` section concern only the clients of its own addresses.
     back_lines.retain(|line| {
-        is_one || !matches!((line.word(0), line.word(1)), ("tcp-request", "connection" | "session"))
+        is_one
+            || !matches!(
+                (line.word(0), line.word(1)),
+                ("tcp-request", "connection" | "session")
+            )
     });
     let mut service = common.clone();
     if !is_one {
@@ -225,7 +302,11 @@ fn service(
     if back_lines.iter().any(|line| line.word(0) == "dispatch") {
         // haproxy uses either the servers or the address of `dispatch`.
         let is_balanced = back_lines.iter().any(|line| line.word(0) == "balance");
-        let reason = if is_balanced { "with `balance`" } else { "beside `dispatch` without `balance`" };
+        let reason = if is_balanced {
+            "with `balance`"
+        } else {
+            "beside `dispatch` without `balance`"
+        };
         servers.retain(|(line, _)| {
             let is_used = (line.word(0) == "dispatch") != is_balanced;
             if !is_used {
@@ -234,9 +315,19 @@ fn service(
             is_used
         });
     }
-    for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
-        if servers.last().is_some_and(|(last, _)| last.number < line.number) {
-            line.remark(Severity::Note, "has no effect below the last server", report);
+    for line in back_lines
+        .iter()
+        .filter(|line| line.word(0) == "default-server")
+    {
+        if servers
+            .last()
+            .is_some_and(|(last, _)| last.number < line.number)
+        {
+            line.remark(
+                Severity::Note,
+                "has no effect below the last server",
+                report,
+            );
         }
     }
     let context = Context {
@@ -246,23 +337,55 @@ fn service(
         ..Context::default()
     };
     if context.is_http {
-        let text =
-            format!("{}: `mode http` becomes TCP; chinthe relays HTTP without reading it", service.origin);
+        let text = format!(
+            "{}: `mode http` becomes TCP; chinthe relays HTTP without reading it",
+            service.origin
+        );
         report.left_out(service.line, text);
     }
     for line in &route.conditions {
-        service.remark(line.number, Severity::Decide, &line.quote(), NO_ROUTING, report);
+        service.remark(
+            line.number,
+            Severity::Decide,
+            &line.quote(),
+            NO_ROUTING,
+            report,
+        );
     }
     let check_timeouts = set_timeouts(front_lines, &back_lines, &mut service, report);
     if is_one {
-        read_lines(front, front_lines, &[FRONT, BACK, BACK_CHECK, ANY], context, &mut service, report);
+        read_lines(
+            front,
+            front_lines,
+            &[FRONT, BACK, BACK_CHECK, ANY],
+            context,
+            &mut service,
+            report,
+        );
     } else {
-        read_lines(front, front_lines, &[FRONT, ANY], context, &mut service, report);
-        read_lines(back, &back_lines, &[BACK, BACK_CHECK, ANY], context, &mut service, report);
+        read_lines(
+            front,
+            front_lines,
+            &[FRONT, ANY],
+            context,
+            &mut service,
+            report,
+        );
+        read_lines(
+            back,
+            &back_lines,
+            &[BACK, BACK_CHECK, ANY],
+            context,
+            &mut service,
+            report,
+        );
     }
     if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
         service.options.set_text(key::SERVICE_LOG, "connections");
-        report.for_operator(0, "the log server gets connections in chinthe's format; adapt what parses them");
+        report.for_operator(
+            0,
+            "the log server gets connections in chinthe's format; adapt what parses them",
+        );
     }
     let read_check = |(line, own): &(&Line, Parameters<'_>)| {
         if !own.has("check") {
@@ -271,51 +394,95 @@ fn service(
         let mut lines = back_lines.clone();
         if let Some(name) = own.value("healthcheck") {
             lines.retain(|line| !line.word(0).ends_with("-check"));
-            lines.extend(read_named_check((line, name), back, (context, surroundings), &mut service, report));
+            lines.extend(read_named_check(
+                (line, name),
+                back,
+                (context, surroundings),
+                &mut service,
+                report,
+            ));
         }
-        HealthCheck::read(line, (back, &lines), check_timeouts, surroundings, &mut service, report)
+        HealthCheck::read(
+            line,
+            (back, &lines),
+            check_timeouts,
+            surroundings,
+            &mut service,
+            report,
+        )
     };
     let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
     if servers.iter().any(|(_, own)| own.has("on-marked-up")) {
         let backups = servers.iter().filter(|(_, own)| own.has("backup")).count();
-        // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
-        let mut others = servers.iter().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
-        let first_backup = || servers.iter().find(|(_, own)| backups > 1 && own.has("backup"));
+        // In haproxy the parameter has no effect on a backup. The last backup replaces no other
+        // one.
+        let mut others = servers
+            .iter()
+            .filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
+        let first_backup = || {
+            servers
+                .iter()
+                .find(|(_, own)| backups > 1 && own.has("backup"))
+        };
         if let Some((line, _)) = others.next().filter(|_| backups > 0).or_else(first_backup) {
             let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
     if servers.iter().any(|(_, own)| own.has("on-marked-down")) {
-        for (line, _) in servers.iter().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
+        for (line, _) in servers
+            .iter()
+            .filter(|(_, own)| own.has("check") && !own.has("on-marked-down"))
+        {
             let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
     let is_first = service.options.get(key::SERVICE_BALANCE) == Some("\"first\"");
     if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
-        let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
-        report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
+        let reason =
+            "`balance first` follows the order in the file; sort the backends by their `id`";
+        report.left_out(
+            line.number,
+            format!("`id` of server {}: {reason}", line.word(1)),
+        );
     }
     // At the weight 1, an agent can only choose between all and nothing in both programs.
     let has_share = |own: &Parameters<'_>| {
         own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
     };
-    if let Some((line, _)) = servers.iter().find(|(_, own)| has_static_weights(&back_lines) && has_share(own))
+    if let Some((line, _)) = servers
+        .iter()
+        .find(|(_, own)| has_static_weights(&back_lines) && has_share(own))
     {
         let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
-        report.left_out(line.number, format!("`agent-check` of server {}: {reason}", line.word(1)));
+        report.left_out(
+            line.number,
+            format!("`agent-check` of server {}: {reason}", line.word(1)),
+        );
     }
-    let ports: BTreeSet<u16> = common.listen.iter().map(|listener| listener.address.port()).collect();
-    let mut is_port_relative =
-        ports.len() > 1 && servers.iter().any(|(line, _)| server::has_relative_port(line));
+    let ports: BTreeSet<u16> = common
+        .listen
+        .iter()
+        .map(|listener| listener.address.port())
+        .collect();
+    let mut is_port_relative = ports.len() > 1
+        && servers
+            .iter()
+            .any(|(line, _)| server::has_relative_port(line));
     if is_port_relative && ports.len() > MAX_SERVICES {
         is_port_relative = false;
         if servers.iter().all(|(line, _)| server::has_no_port(line)) {
             service.options.set(key::SERVICE_KEEP_PORT, true);
         } else {
             let reason = "the servers' ports depend on the client's port; `keep_port` can only keep it for all servers";
-            service.remark(common.line, Severity::Decide, &common.origin, reason, report);
+            service.remark(
+                common.line,
+                Severity::Decide,
+                &common.origin,
+                reason,
+                report,
+            );
         }
     }
     let mut services = Vec::new();
@@ -323,26 +490,46 @@ fn service(
         let mut service = service.clone();
         if is_port_relative {
             service.name = format!("{}-{port}", service.name);
-            service.listen.retain(|listener| listener.address.port() == port);
+            service
+                .listen
+                .retain(|listener| listener.address.port() == port);
         }
         for (((line, own), check), position) in servers.iter().zip(&checks).zip(1..) {
-            server::read(line, own.clone(), (position, port), (check, surroundings), &mut service, report);
+            server::read(
+                line,
+                own.clone(),
+                (position, port),
+                (check, surroundings),
+                &mut service,
+                report,
+            );
         }
-        if back_lines.iter().any(|line| line.after(0).take(3).eq(["stick", "on", "dst"])) {
+        if back_lines
+            .iter()
+            .any(|line| line.after(0).take(3).eq(["stick", "on", "dst"]))
+        {
             service.use_one_backend_at_a_time();
         }
         service.share_checks();
         // An agent can set a limit, too.
-        let is_limited = has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));
+        let is_limited =
+            has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));
         if is_limited && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
-            service
-                .options
-                .set_duration(key::SERVICE_TIMEOUT_QUEUE, check_timeouts[0].unwrap_or(CONNECT_TIMEOUT));
+            service.options.set_duration(
+                key::SERVICE_TIMEOUT_QUEUE,
+                check_timeouts[0].unwrap_or(CONNECT_TIMEOUT),
+            );
         }
         if service.backends.is_empty() && service.is_enabled() {
             let (line, origin) = (service.line, service.origin.clone());
-            service.remark(line, Severity::Decide, &origin, "there is no server that can be used", report);
+            service.remark(
+                line,
+                Severity::Decide,
+                &origin,
+                "there is no server that can be used",
+                report,
+            );
         }
         services.push(service);
         if !is_port_relative {
@@ -352,7 +539,8 @@ fn service(
     services
 }
 
-/// Returns the lines of the `healthcheck` section that `server` names, and reports those that are not converted.
+/// Returns the lines of the `healthcheck` section that `server` names, and reports those that are
+/// not converted.
 fn read_named_check<'s>(
     (server, name): (&Line, &str),
     back: &Proxy<'_>,
@@ -360,19 +548,40 @@ fn read_named_check<'s>(
     service: &mut Service,
     report: &mut Report,
 ) -> Vec<&'s Line> {
-    let named = surroundings.lines("healthcheck").filter(|(header, _)| header.word(1) == name);
+    let named = surroundings
+        .lines("healthcheck")
+        .filter(|(header, _)| header.word(1) == name);
     let lines: Vec<&Line> = named.map(|(_, line)| line).collect();
-    if !lines.iter().any(|line| line.word(0) == "type" && contains(CHECKS, line.word(1))) {
+    if !lines
+        .iter()
+        .any(|line| line.word(0) == "type" && contains(CHECKS, line.word(1)))
+    {
         let reason = "there is no such section with a known `type`";
-        service.remark(server.number, Severity::Decide, &format!("`healthcheck {name}`"), reason, report);
+        service.remark(
+            server.number,
+            Severity::Decide,
+            &format!("`healthcheck {name}`"),
+            reason,
+            report,
+        );
     }
-    read_lines(back, &lines, &[HEALTHCHECK, BACK_CHECK], context, service, report);
+    read_lines(
+        back,
+        &lines,
+        &[HEALTHCHECK, BACK_CHECK],
+        context,
+        service,
+        report,
+    );
     lines
 }
 
 /// The first argument of the last line with this keyword, or an empty text.
 fn argument<'s>(lines: &[&'s Line], keyword: &str) -> &'s str {
-    lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1))
+    lines
+        .iter()
+        .rfind(|line| line.word(0) == keyword)
+        .map_or("", |line| line.word(1))
 }
 
 /// Whether haproxy can't change the weights of a section's servers while it runs.
@@ -396,7 +605,10 @@ fn read_lines(
         let remark = keywords::convert(tables, &words, context, &mut service.options);
         if remark == Some(UNKNOWN) && keywords::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
             if proxy.contains(line) {
-                report.note(line.number, format!("{}: has no effect in a `{}`", line.quote(), proxy.kind()));
+                report.note(
+                    line.number,
+                    format!("{}: has no effect in a `{}`", line.quote(), proxy.kind()),
+                );
             }
             continue;
         }
@@ -415,9 +627,16 @@ fn read_lines(
 }
 
 /// Returns the timeouts that concern health checks.
-fn set_timeouts(front: &[&Line], back: &[&Line], service: &mut Service, report: &mut Report) -> Timeouts {
+fn set_timeouts(
+    front: &[&Line],
+    back: &[&Line],
+    service: &mut Service,
+    report: &mut Report,
+) -> Timeouts {
     let mut timeout = |lines: &[&Line], name: &str| {
-        let line = lines.iter().find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
+        let line = lines
+            .iter()
+            .find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
         let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);
         if timeout.is_none() {
             line.remark(Severity::LeftOut, "not a duration", report);
@@ -439,8 +658,10 @@ fn set_timeouts(front: &[&Line], back: &[&Line], service: &mut Service, report: 
         }
     }
     if connect.is_none() {
-        let text =
-            format!("{}: no `timeout connect`: set to 5s, then another backend is tried", service.origin);
+        let text = format!(
+            "{}: no `timeout connect`: set to 5s, then another backend is tried",
+            service.origin
+        );
         report.note(service.line, text);
     }
     service.set_timeouts(connect.unwrap_or(CONNECT_TIMEOUT), client, server);

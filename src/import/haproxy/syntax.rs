@@ -38,7 +38,10 @@ pub(super) fn read<'t>(
     host: Host<'_>,
     report: &mut Report,
 ) -> Vec<Section> {
-    let mut variables = Variables { host, of_file: HashMap::new() };
+    let mut variables = Variables {
+        host,
+        of_file: HashMap::new(),
+    };
     let mut sections: Vec<Section> = Vec::new();
     for (index, line) in lines.enumerate() {
         let mut words = words_of(line);
@@ -53,19 +56,37 @@ pub(super) fn read<'t>(
             _ => None,
         };
         if let Some(name) = timeout {
-            words.splice(..1, split_words(&format!("timeout {name}"), Format::Haproxy));
+            words.splice(
+                ..1,
+                split_words(&format!("timeout {name}"), Format::Haproxy),
+            );
         }
-        let mut line = Line { number: index + 1, words, ..Line::default() };
+        let mut line = Line {
+            number: index + 1,
+            words,
+            ..Line::default()
+        };
         variables.resolve(&mut line, report);
         variables.define(&line);
         if line.words.iter().any(|word| word.has_typographic_quotes) {
-            line.remark(Severity::Repaired, "replaced the typographic quotes", report);
+            line.remark(
+                Severity::Repaired,
+                "replaced the typographic quotes",
+                report,
+            );
         }
         if line.word(0) == ".if" {
-            line.remark(Severity::LeftOut, "the lines of all its branches are read", report);
+            line.remark(
+                Severity::LeftOut,
+                "the lines of all its branches are read",
+                report,
+            );
         }
         if contains(SECTIONS, line.word(0)) {
-            sections.push(Section { header: line, lines: Vec::new() });
+            sections.push(Section {
+                header: line,
+                lines: Vec::new(),
+            });
         } else if let Some(section) = sections.last_mut() {
             section.lines.push(line);
         } else {
@@ -88,9 +109,14 @@ impl Variables<'_> {
         match line.word(0) {
             "setenv" => drop(self.of_file.insert(name, value)),
             "presetenv" if self.value(&name).is_none() => drop(self.of_file.insert(name, value)),
-            "unsetenv" => self.of_file.extend(line.after(1).map(|name| (name.to_owned(), None))),
+            "unsetenv" => self
+                .of_file
+                .extend(line.after(1).map(|name| (name.to_owned(), None))),
             "resetenv" => {
-                self.of_file = line.after(1).map(|name| (name.to_owned(), self.value(name))).collect();
+                self.of_file = line
+                    .after(1)
+                    .map(|name| (name.to_owned(), self.value(name)))
+                    .collect();
                 self.host.variable = |_| None;
             }
             _ => {}
@@ -98,7 +124,10 @@ impl Variables<'_> {
     }
 
     fn value(&self, name: &str) -> Option<String> {
-        self.of_file.get(name).cloned().unwrap_or_else(|| (self.host.variable)(name))
+        self.of_file
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| (self.host.variable)(name))
     }
 
     /// Replaces the variables by their values. One without a value stays as it is.
@@ -111,20 +140,31 @@ impl Variables<'_> {
             _ => None,
         };
         // An address can have variables without quotes.
-        if let Some(address) = address.filter(|address| !address.is_quoted && address.text.contains('$')) {
-            address.text = split_words(&format!("\"{}\"", address.text), Format::Haproxy).swap_remove(0).text;
+        if let Some(address) =
+            address.filter(|address| !address.is_quoted && address.text.contains('$'))
+        {
+            address.text = split_words(&format!("\"{}\"", address.text), Format::Haproxy)
+                .swap_remove(0)
+                .text;
         }
-        for word in line.words.iter_mut().filter(|word| word.text.contains(VARIABLE)) {
+        for word in line
+            .words
+            .iter_mut()
+            .filter(|word| word.text.contains(VARIABLE))
+        {
             let parts = std::mem::take(&mut word.text);
             for (index, part) in parts.split(VARIABLE).enumerate() {
                 if index % 2 == 0 {
                     word.text.push_str(part);
                     continue;
                 }
-                let (name, default) =
-                    part.split_once('-').map_or((part, None), |(name, default)| (name, Some(default)));
+                let (name, default) = part
+                    .split_once('-')
+                    .map_or((part, None), |(name, default)| (name, Some(default)));
                 let value = self.value(name).or(default.map(str::to_owned));
-                if let Some(value) = value.filter(|value| word.text.len() + value.len() <= LONGEST_WORD) {
+                if let Some(value) =
+                    value.filter(|value| word.text.len() + value.len() <= LONGEST_WORD)
+                {
                     word.text.push_str(&value);
                     if !self.of_file.contains_key(name) {
                         let text = "replaced by its value in the environment of this import, or by its default; verify the value";
@@ -135,7 +175,9 @@ impl Variables<'_> {
                     line.unknown_variable = Some(name.to_owned());
                     report.left_out(
                         line.number,
-                        format!("`${{{name}}}`: set this variable as for haproxy, and import again"),
+                        format!(
+                            "`${{{name}}}`: set this variable as for haproxy, and import again"
+                        ),
                     );
                 }
             }

@@ -49,9 +49,18 @@ const SETTINGS: &Unconverted = &[
 /// Valid addresses with their interface, if the line names one.
 type Addresses = Vec<(String, Option<String>)>;
 
-/// Reads one instance. Returns a VIP for each interface that has addresses, and the scripts that they need.
-pub(super) fn read(block: &Line, defaults: &Instance, report: &mut Report) -> (Vec<Instance>, Vec<Script>) {
-    let mut instance = Instance { name: block.argument().to_owned(), line: block.number, ..defaults.clone() };
+/// Reads one instance. Returns a VIP for each interface that has addresses, and the scripts that
+/// they need.
+pub(super) fn read(
+    block: &Line,
+    defaults: &Instance,
+    report: &mut Report,
+) -> (Vec<Instance>, Vec<Script>) {
+    let mut instance = Instance {
+        name: block.argument().to_owned(),
+        line: block.number,
+        ..defaults.clone()
+    };
     let (mut addresses, mut scripts) = (Vec::new(), Vec::new());
     let mut state = "";
     for statement in block.children() {
@@ -66,7 +75,9 @@ pub(super) fn read(block: &Line, defaults: &Instance, report: &mut Report) -> (V
                 }
             }
             keyword if TRACK.contains(&keyword) => {
-                instance.tracked_scripts.extend(read_track(statement, &mut scripts, report));
+                instance
+                    .tracked_scripts
+                    .extend(read_track(statement, &mut scripts, report));
             }
             _ => read_setting(&mut instance, statement, report),
         }
@@ -76,14 +87,23 @@ pub(super) fn read(block: &Line, defaults: &Instance, report: &mut Report) -> (V
         return (Vec::new(), Vec::new());
     }
     if instance.priority == 0 {
-        instance.priority = if state == "MASTER" { MASTER_PRIORITY } else { BACKUP_PRIORITY };
-        let text =
-            format!("no `priority`: set to {}, keepalived's default for its `state`", instance.priority);
+        instance.priority = if state == "MASTER" {
+            MASTER_PRIORITY
+        } else {
+            BACKUP_PRIORITY
+        };
+        let text = format!(
+            "no `priority`: set to {}, keepalived's default for its `state`",
+            instance.priority
+        );
         report.note(block.number, text);
     }
     if !instance.preempt && state == "MASTER" {
         instance.preempt = true;
-        report.repaired(block.number, "removed `nopreempt`, which keepalived ignores beside `state MASTER`");
+        report.repaired(
+            block.number,
+            "removed `nopreempt`, which keepalived ignores beside `state MASTER`",
+        );
     }
     if state == "MASTER" && instance.preempt_delay.take().is_some() {
         report.repaired(
@@ -102,7 +122,10 @@ fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) 
     let mut instances: Vec<Instance> = Vec::new();
     for (address, device) in addresses {
         let interface = device.unwrap_or_else(|| instance.interface.clone());
-        if let Some(known) = instances.iter_mut().find(|known| known.interface == interface) {
+        if let Some(known) = instances
+            .iter_mut()
+            .find(|known| known.interface == interface)
+        {
             known.addresses.push(address);
             continue;
         }
@@ -115,7 +138,11 @@ fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) 
             );
             report.note(instance.line, text);
         }
-        let notify = if instances.is_empty() { instance.notify.clone() } else { BTreeMap::new() };
+        let notify = if instances.is_empty() {
+            instance.notify.clone()
+        } else {
+            BTreeMap::new()
+        };
         let vrid = instance.vrid.filter(|_| instances.is_empty());
         instances.push(Instance {
             vrid,
@@ -156,7 +183,11 @@ fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) 
         "virtual_router_id" => match argument.parse::<u8>().ok().filter(|vrid| *vrid > 0) {
             Some(vrid) => {
                 instance.vrid = Some(vrid);
-                statement.remark(Note, "only `chinthe adopt` needs it; kept as a comment", report);
+                statement.remark(
+                    Note,
+                    "only `chinthe adopt` needs it; kept as a comment",
+                    report,
+                );
             }
             None => statement.remark(LeftOut, "an id is a number from 1 to 255", report),
         },
@@ -182,20 +213,29 @@ fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) 
             }
         }
         keyword if instance.notify.contains_key(keyword) => {
-            report.repaired(line, format!("removed {quoted}: keepalived uses only the first such line"));
+            report.repaired(
+                line,
+                format!("removed {quoted}: keepalived uses only the first such line"),
+            );
         }
         keyword if script::NOTIFY.contains(&keyword) => {
-            instance.notify.extend(script::read_notify(statement, report));
+            instance
+                .notify
+                .extend(script::read_notify(statement, report));
         }
         _ => statement.report_unconverted(SETTINGS, report),
     }
 }
 
 fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Line, report: &mut Report) {
-    let Some(host) = parse_host(without_prefix(address.keyword())) else { return };
-    if advertised.first().is_some_and(|first| host.is_ipv4() != first.is_ipv4()) {
-        let reason =
-            "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
+    let Some(host) = parse_host(without_prefix(address.keyword())) else {
+        return;
+    };
+    if advertised
+        .first()
+        .is_some_and(|first| host.is_ipv4() != first.is_ipv4())
+    {
+        let reason = "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
         report.left_out(address.number, format!("`{}`: {reason}", address.keyword()));
     }
     advertised.push(host);
@@ -203,7 +243,9 @@ fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Line, report: &mut Rep
 
 /// Parses an address that a node can have.
 pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
-    text.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast())
+    text.parse::<IpAddr>()
+        .ok()
+        .filter(|ip| !ip.is_unspecified() && !ip.is_multicast())
 }
 
 /// The state at the start has no effect in chinthe.
@@ -212,12 +254,21 @@ fn read_state<'s>(statement: &'s Line, report: &mut Report) -> &'s str {
     let upper = state.to_ascii_uppercase();
     let is_known = matches!(upper.as_str(), "MASTER" | "BACKUP");
     let (severity, text) = if !is_known {
-        (Repaired, format!("removed {quoted}, which is neither MASTER nor BACKUP; the priorities decide"))
+        (
+            Repaired,
+            format!("removed {quoted}, which is neither MASTER nor BACKUP; the priorities decide"),
+        )
     } else if state == upper {
-        (Note, format!("{quoted}: not needed, because the priorities decide"))
+        (
+            Note,
+            format!("{quoted}: not needed, because the priorities decide"),
+        )
     } else {
         let reason = format!("which keepalived ignores: it only accepts `{upper}`");
-        (Repaired, format!("removed {quoted}, {reason}; the priorities decide"))
+        (
+            Repaired,
+            format!("removed {quoted}, {reason}; the priorities decide"),
+        )
     };
     report.add(statement.number, severity, text);
     state
@@ -242,7 +293,10 @@ fn read_authentication(instance: &mut Instance, block: &Line, report: &mut Repor
                     );
                     report.repaired(line, text);
                 }
-                report.note(line, "`auth_pass`: chinthe nodes use `secret_file` instead; kept as a comment");
+                report.note(
+                    line,
+                    "`auth_pass`: chinthe nodes use `secret_file` instead; kept as a comment",
+                );
                 instance.password = Some(password.chars().take(MAX_PASSWORD).collect());
             }
             _ => statement.report_unconverted(&[], report),
@@ -250,7 +304,8 @@ fn read_authentication(instance: &mut Instance, block: &Line, report: &mut Repor
     }
 }
 
-/// Reads a line such as `192.168.7.130/32 brd 192.168.7.255 dev eth1 scope global label eth1:1`, or several addresses.
+/// Reads a line such as `192.168.7.130/32 brd 192.168.7.255 dev eth1 scope global label
+/// eth1:1`, or several addresses.
 fn read_addresses(addresses: &mut Addresses, statement: &Line, report: &mut Report) {
     let line = statement.number;
     let mut words = statement.after(0);
@@ -260,8 +315,7 @@ fn read_addresses(addresses: &mut Addresses, statement: &Line, report: &mut Repo
         match word {
             _ if parse_host(without_prefix(word)).is_some() => {
                 if latest.is_some() {
-                    let reason =
-                        "now is an address of the VIP; keepalived reads only the first one of a line";
+                    let reason = "now is an address of the VIP; keepalived reads only the first one of a line";
                     report.left_out(line, format!("`{word}`: {reason}"));
                 }
                 latest = add_address(addresses, word, line, report);
@@ -273,31 +327,52 @@ fn read_addresses(addresses: &mut Addresses, statement: &Line, report: &mut Repo
             },
             "brd" | "broadcast" | "scope" => {
                 words.next();
-                report.note(line, format!("`{word}`: not needed, the address becomes a /32 or /128"));
+                report.note(
+                    line,
+                    format!("`{word}`: not needed, the address becomes a /32 or /128"),
+                );
             }
             "label" => {
                 let label = words.next().unwrap_or_default();
-                report.note(line, format!("`label {label}`: not needed, only old programs show it"));
+                report.note(
+                    line,
+                    format!("`label {label}`: not needed, only old programs show it"),
+                );
             }
-            "-nodad" | "home" | "noprefixroute" => report.note(line, format!("`{word}`: not needed")),
-            _ if latest.is_none() => report.left_out(line, format!("`{word}`: not a valid address of a VIP")),
+            "-nodad" | "home" | "noprefixroute" => {
+                report.note(line, format!("`{word}`: not needed"))
+            }
+            _ if latest.is_none() => {
+                report.left_out(line, format!("`{word}`: not a valid address of a VIP"))
+            }
             _ => report.left_out(line, format!("`{word}`: not supported")),
         }
     }
 }
 
 /// Adds an address and returns its position, unless a VIP can't have it.
-fn add_address(addresses: &mut Addresses, address: &str, line: usize, report: &mut Report) -> Option<usize> {
+fn add_address(
+    addresses: &mut Addresses,
+    address: &str,
+    line: usize,
+    report: &mut Report,
+) -> Option<usize> {
     let host = without_prefix(address);
-    if parse_host(host).is_some_and(|ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())) {
-        report.note(line, format!("`{address}`: only VRRP needs a link-local address"));
+    if parse_host(host).is_some_and(|ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+    {
+        report.note(
+            line,
+            format!("`{address}`: only VRRP needs a link-local address"),
+        );
         return None;
     }
     if !accepts(key::VIP_ADDRESS.setting, &format!("{address:?}")) {
         report.left_out(line, format!("`{address}`: not a valid address of a VIP"));
         return None;
     }
-    let known = addresses.iter().position(|(known, _)| without_prefix(known) == host);
+    let known = addresses
+        .iter()
+        .position(|(known, _)| without_prefix(known) == host);
     Some(known.unwrap_or_else(|| {
         addresses.push((address.to_owned(), None));
         addresses.len() - 1
@@ -310,15 +385,28 @@ pub(in super::super) fn without_prefix(address: &str) -> &str {
 }
 
 /// The blocks that list what an instance or a group tracks.
-pub(super) const TRACK: [&str; 4] = ["track_script", "track_process", "track_file", "track_interface"];
+pub(super) const TRACK: [&str; 4] = [
+    "track_script",
+    "track_process",
+    "track_file",
+    "track_interface",
+];
 
 /// Reads one of [`TRACK`]. Adds the checks of interfaces to `scripts`.
-pub(super) fn read_track(block: &Line, scripts: &mut Vec<Script>, report: &mut Report) -> Vec<TrackedScript> {
+pub(super) fn read_track(
+    block: &Line,
+    scripts: &mut Vec<Script>,
+    report: &mut Report,
+) -> Vec<TrackedScript> {
     for entry in block.children() {
         let is_read = entry.words.len() == 1
             || entry.argument() == "weight" && parse_weight(&entry.words[2..]).is_some();
         if !is_read || block.keyword() == "track_interface" && !is_interface(entry.keyword()) {
-            entry.remark(LeftOut, "an entry is a name, with or without a weight", report);
+            entry.remark(
+                LeftOut,
+                "an entry is a name, with or without a weight",
+                report,
+            );
         }
     }
     let mut entries: Vec<TrackedScript> = block.children().iter().map(tracked_script).collect();
@@ -335,7 +423,10 @@ pub(super) fn read_track(block: &Line, scripts: &mut Vec<Script>, report: &mut R
 
 /// Reads an entry such as `chk_haproxy` or `chk_haproxy weight 2 reverse`.
 fn tracked_script(statement: &Line) -> TrackedScript {
-    let weight = statement.words.iter().position(|word| word.text == "weight");
+    let weight = statement
+        .words
+        .iter()
+        .position(|word| word.text == "weight");
     TrackedScript {
         name: statement.keyword().to_owned(),
         line: statement.number,

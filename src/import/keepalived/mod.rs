@@ -95,13 +95,21 @@ const BLOCKS: &Unconverted = &[
         "not supported; `listen` of a `[[service]]` can have several addresses",
         "virtual_server_group",
     ),
-    (LeftOut, "the included file is not read: replace this line by its content, and import again", "include"),
+    (
+        LeftOut,
+        "the included file is not read: replace this line by its content, and import again",
+        "include",
+    ),
     (
         LeftOut,
         "not supported",
         "static_ipaddress static_routes static_rules bfd_instance net_namespace linkbeat_interfaces garp_group",
     ),
-    (LeftOut, "conditions and variables are not supported", "@* $*"),
+    (
+        LeftOut,
+        "conditions and variables are not supported",
+        "@* $*",
+    ),
 ];
 
 const GLOBALS: &Unconverted = &[
@@ -112,7 +120,11 @@ const GLOBALS: &Unconverted = &[
          email_faults",
     ),
     (Note, "checks run as the daemon's user", "script_user"),
-    (Note, "chinthe has its own schedule of announcements", "vrrp_garp_* vrrp_gna_*"),
+    (
+        Note,
+        "chinthe has its own schedule of announcements",
+        "vrrp_garp_* vrrp_gna_*",
+    ),
     (
         Note,
         "not needed",
@@ -125,7 +137,9 @@ const GLOBALS: &Unconverted = &[
 
 /// See [`crate::check_keywords`].
 pub(super) fn check_keywords() -> Vec<String> {
-    let of_scripts = script::SETTINGS.split(' ').map(|keyword| format!("vrrp_script {keyword}"));
+    let of_scripts = script::SETTINGS
+        .split(' ')
+        .map(|keyword| format!("vrrp_script {keyword}"));
     checker::keywords().chain(of_scripts).collect()
 }
 
@@ -135,34 +149,48 @@ pub(super) fn read(text: &str, report: &mut Report) -> Node {
     report_variables(&statements, report);
     let mut node = Node::default();
     // What applies to instances without a setting of their own.
-    let mut defaults =
-        Instance { version: 2, interface: "eth0".to_owned(), preempt: true, ..Instance::default() };
+    let mut defaults = Instance {
+        version: 2,
+        interface: "eth0".to_owned(),
+        preempt: true,
+        ..Instance::default()
+    };
     for statement in &statements {
         match statement.keyword() {
             "global_defs" => read_globals(statement, &mut node, &mut defaults, report),
             "vrrp_script" => node.scripts.extend(script::read(statement, report)),
             "vrrp_track_process" | "track_process" | "vrrp_track_file" | "track_file" => {
-                node.scripts.extend(script::of_process_or_file(statement, report));
+                node.scripts
+                    .extend(script::of_process_or_file(statement, report));
             }
-            "virtual_server" => node.services.extend(virtual_server::read(statement, report)),
+            "virtual_server" => node
+                .services
+                .extend(virtual_server::read(statement, report)),
             // Read below, because the defaults may follow later.
             "vrrp_instance" | "vrrp_sync_group" => {}
             _ => statement.report_unconverted(BLOCKS, report),
         }
     }
-    for statement in statements.iter().filter(|statement| statement.keyword() == "vrrp_instance") {
+    for statement in statements
+        .iter()
+        .filter(|statement| statement.keyword() == "vrrp_instance")
+    {
         let (instances, scripts) = instance::read(statement, &defaults, report);
         node.instances.extend(instances);
         node.scripts.extend(scripts);
     }
-    for statement in statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group") {
+    for statement in statements
+        .iter()
+        .filter(|statement| statement.keyword() == "vrrp_sync_group")
+    {
         group::read(statement, &mut node, report);
     }
     group::align(&mut node, report);
     node
 }
 
-/// keepalived replaces `${NAME}`, also in commands. Its own variables begin with `_`, and others need a line `$NAME=…`.
+/// keepalived replaces `${NAME}`, also in commands. Its own variables begin with `_`, and others
+/// need a line `$NAME=…`.
 fn report_variables(statements: &[Line], report: &mut Report) {
     for statement in statements {
         if statement.words.iter().any(|word| word.text.contains("${_")) {
@@ -204,14 +232,24 @@ fn parse_seconds(text: &str) -> Option<Duration> {
     if whole.is_empty() || !is_number(whole) || !is_number(fraction) {
         return None;
     }
-    let milliseconds = format!("{:0<3}", fraction.get(..fraction.len().min(3))?).parse::<u64>().ok()?;
-    let whole = whole.parse::<u64>().ok().filter(|whole| *whole <= 1_000_000)?;
+    let milliseconds = format!("{:0<3}", fraction.get(..fraction.len().min(3))?)
+        .parse::<u64>()
+        .ok()?;
+    let whole = whole
+        .parse::<u64>()
+        .ok()
+        .filter(|whole| *whole <= 1_000_000)?;
     Some(Duration::from_millis(whole * 1000 + milliseconds)).filter(|duration| !duration.is_zero())
 }
 
 /// Parses the words after the keyword `weight`: `2`, `-2` or `2 reverse`.
 fn parse_weight(words: &[Word]) -> Option<Weight> {
-    let weight = words.first()?.text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight))?;
+    let weight = words
+        .first()?
+        .text
+        .parse::<i16>()
+        .ok()
+        .filter(|weight| (-254..=254).contains(weight))?;
     let reverse = match &words[1..] {
         [] => false,
         [word] if matches!(&*word.text, "reverse" | "noreverse") => word.text == "reverse",

@@ -22,14 +22,22 @@ struct Route<'s> {
 
 /// Adds the routes in the `block` of an instance to its VIPs.
 pub(super) fn read(block: &Line, vips: &mut [Instance], report: &mut Report) {
-    let lists = block.children().iter().filter(|statement| statement.keyword() == "virtual_routes");
+    let lists = block
+        .children()
+        .iter()
+        .filter(|statement| statement.keyword() == "virtual_routes");
     for statement in lists.flat_map(Line::children) {
         let (line, quoted) = (statement.number, statement.quote());
         match parse(statement).and_then(|route| add(&route, vips)) {
             Ok(None) => {}
             Ok(Some((source, is_same))) => {
-                let text = format!("route {quoted}: the node's own connections on it come from {source}");
-                if is_same { report.note(line, text) } else { report.left_out(line, text) }
+                let text =
+                    format!("route {quoted}: the node's own connections on it come from {source}");
+                if is_same {
+                    report.note(line, text)
+                } else {
+                    report.left_out(line, text)
+                }
             }
             Err(reason) => report.left_out(line, format!("route {quoted}: {reason}")),
         }
@@ -44,11 +52,16 @@ fn parse(statement: &Line) -> Result<Route<'_>, String> {
         match word {
             "to" | "unicast" | "inet" => {}
             "inet6" => route.is_ipv6 = true,
-            "via" | "gw" => route.via = Some(address(words.find(|word| !word.starts_with("inet")))?),
+            "via" | "gw" => {
+                route.via = Some(address(words.find(|word| !word.starts_with("inet")))?)
+            }
             "src" => route.source = Some(address(words.next())?),
             "dev" | "oif" => route.device = words.next(),
             "metric" | "priority" | "preference" => {
-                let metric = words.next().and_then(|word| word.parse().ok()).ok_or("not a valid metric")?;
+                let metric = words
+                    .next()
+                    .and_then(|word| word.parse().ok())
+                    .ok_or("not a valid metric")?;
                 route.metric = Some(metric).filter(|metric| *metric > 0);
             }
             "table" if matches!(words.next(), Some("main" | "254")) => {}
@@ -59,33 +72,51 @@ fn parse(statement: &Line) -> Result<Route<'_>, String> {
             "default" | "any" | "all" => {}
             "default6" => route.is_ipv6 = true,
             _ => {
-                let network = word.parse::<IpNet>().or_else(|_| word.parse::<IpAddr>().map(IpNet::from));
-                route.to = Some(network.map_err(|_| format!("`{word}` is not supported"))?.trunc());
+                let network = word
+                    .parse::<IpNet>()
+                    .or_else(|_| word.parse::<IpAddr>().map(IpNet::from));
+                route.to = Some(
+                    network
+                        .map_err(|_| format!("`{word}` is not supported"))?
+                        .trunc(),
+                );
             }
         }
     }
-    let addresses = [route.to.map(|to| to.addr()), route.via, route.source].into_iter().flatten();
+    let addresses = [route.to.map(|to| to.addr()), route.via, route.source]
+        .into_iter()
+        .flatten();
     route.is_ipv6 |= addresses.clone().any(|address| address.is_ipv6());
-    if !has_destination || addresses.clone().any(|address| address.is_ipv6() != route.is_ipv6) {
+    if !has_destination
+        || addresses
+            .clone()
+            .any(|address| address.is_ipv6() != route.is_ipv6)
+    {
         return Err("it needs a destination, and addresses of one IP version".into());
     }
     Ok(route)
 }
 
-/// Adds a route to the VIP that suits it best. If the route gets a source address that its line doesn't have, returns this address and
-/// whether the kernel has probably chosen the same one.
+/// Adds a route to the VIP that suits it best. If the route gets a source address that its line
+/// doesn't have, returns this address and whether the kernel has probably chosen the same one.
 fn add(route: &Route<'_>, vips: &mut [Instance]) -> Result<Option<(IpAddr, bool)>, String> {
     let source_of = |vip: &Instance| {
-        let mut addresses =
-            vip.addresses.iter().filter_map(|text| without_prefix(text).parse::<IpAddr>().ok());
+        let mut addresses = vip
+            .addresses
+            .iter()
+            .filter_map(|text| without_prefix(text).parse::<IpAddr>().ok());
         addresses.find(|address| address.is_ipv6() == route.is_ipv6)
     };
     // The kernel finds the interface of a gateway by itself.
-    let has_gateway =
-        route.via.is_some_and(|via| !matches!(via, IpAddr::V6(via) if via.is_unicast_link_local()));
+    let has_gateway = route
+        .via
+        .is_some_and(|via| !matches!(via, IpAddr::V6(via) if via.is_unicast_link_local()));
     let is_on = |vip: &Instance| route.device.is_none_or(|device| device == vip.interface);
     let subnet_of = |vip: &Instance| {
-        let mut subnets = vip.addresses.iter().filter_map(|text| text.parse::<IpNet>().ok());
+        let mut subnets = vip
+            .addresses
+            .iter()
+            .filter_map(|text| text.parse::<IpNet>().ok());
         subnets.find(|subnet| route.via.is_some_and(|via| subnet.contains(&via)))
     };
     let possible = vips.iter_mut().filter(|vip| has_gateway || is_on(vip));
@@ -93,14 +124,33 @@ fn add(route: &Route<'_>, vips: &mut [Instance]) -> Result<Option<(IpAddr, bool)
         .filter_map(|vip| Some((source_of(vip)?, vip)))
         .min_by_key(|(_, vip)| (subnet_of(vip).is_none(), !is_on(vip)))
         .ok_or("the instance has no address of its IP version on its interface")?;
-    if route.source.is_some_and(|own| own != source || route.is_ipv6) {
+    if route
+        .source
+        .is_some_and(|own| own != source || route.is_ipv6)
+    {
         return Err("only the first IPv4 address of a VIP can be the `src`".into());
     }
     let default = if route.is_ipv6 { "::/0" } else { "0.0.0.0/0" };
-    let to = route.to.filter(|to| to.prefix_len() > 0).map(|to| to.to_string());
-    let to = to.unwrap_or_else(|| if route.via.is_some() { "default" } else { default }.to_owned());
-    let via = route.via.map(|via| format!(", via = \"{via}\"")).unwrap_or_default();
-    let metric = route.metric.map(|metric| format!(", metric = {metric}")).unwrap_or_default();
+    let to = route
+        .to
+        .filter(|to| to.prefix_len() > 0)
+        .map(|to| to.to_string());
+    let to = to.unwrap_or_else(|| {
+        if route.via.is_some() {
+            "default"
+        } else {
+            default
+        }
+        .to_owned()
+    });
+    let via = route
+        .via
+        .map(|via| format!(", via = \"{via}\""))
+        .unwrap_or_default();
+    let metric = route
+        .metric
+        .map(|metric| format!(", metric = {metric}"))
+        .unwrap_or_default();
     let row = format!("{{ to = \"{to}\"{via}{metric} }}");
     if vip.routes.len() >= MAX_ROUTES {
         return Err(format!("chinthe has at most {MAX_ROUTES} routes"));
@@ -110,7 +160,12 @@ fn add(route: &Route<'_>, vips: &mut [Instance]) -> Result<Option<(IpAddr, bool)
     }
     // The kernel chooses an address in the gateway's subnet, and prefers the node's own one.
     let is_same = subnet_of(vip).is_some_and(|subnet| {
-        subnet.contains(&source) && !vip.source.iter().chain(&vip.peers).any(|node| subnet.contains(node))
+        subnet.contains(&source)
+            && !vip
+                .source
+                .iter()
+                .chain(&vip.peers)
+                .any(|node| subnet.contains(node))
     });
     Ok((!route.is_ipv6 && route.source.is_none()).then_some((source, is_same)))
 }

@@ -32,7 +32,11 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Script> {
             _ => {
                 let table = &[
                     (Note, "checks run as the daemon's user", "user"),
-                    (Note, "not needed; a check without a result does not change the priority", "init_fail"),
+                    (
+                        Note,
+                        "not needed; a check without a result does not change the priority",
+                        "init_fail",
+                    ),
                 ];
                 statement.report_unconverted(table, report);
                 true
@@ -42,10 +46,15 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Script> {
             statement.remark(LeftOut, "invalid value", report);
         }
     }
-    if let Some(line) = block.children().iter().find(|line| line.keyword() == "init_fail" && script.rise > 1)
+    if let Some(line) = block
+        .children()
+        .iter()
+        .find(|line| line.keyword() == "init_fail" && script.rise > 1)
     {
-        report
-            .left_out(line.number, "`init_fail`: after a start, the first success is enough, without `rise`");
+        report.left_out(
+            line.number,
+            "`init_fail`: after a start, the first success is enough, without `rise`",
+        );
     }
     if script.name.is_empty() || script.command.is_empty() {
         block.remark(LeftOut, "it has no name or no command", report);
@@ -55,8 +64,13 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Script> {
 }
 
 /// The keywords for commands at transitions. The options of a VIP have the same names.
-pub(super) const NOTIFY: [&str; 5] =
-    ["notify", "notify_master", "notify_backup", "notify_fault", "notify_stop"];
+pub(super) const NOTIFY: [&str; 5] = [
+    "notify",
+    "notify_master",
+    "notify_backup",
+    "notify_fault",
+    "notify_stop",
+];
 
 /// Reads one of [`NOTIFY`]. Returns the keyword with its command.
 pub(super) fn read_notify(statement: &Line, report: &mut Report) -> Option<(String, Vec<String>)> {
@@ -69,11 +83,17 @@ pub(super) fn read_notify(statement: &Line, report: &mut Report) -> Option<(Stri
         statement.remark(LeftOut, "it has no command", report);
         return None;
     }
-    if statement.words.iter().skip(2).any(|word| word.text != "root") {
+    if statement
+        .words
+        .iter()
+        .skip(2)
+        .any(|word| word.text != "root")
+    {
         let reason = "now always runs, as the daemon's user; keepalived reads the words after the command as user and group, and runs nothing if they don't exist";
         statement.remark(LeftOut, reason, report);
     }
-    // No analysis shows that a script works without root, and many scripts end with 0 although a step has failed.
+    // No analysis shows that a script works without root, and many scripts end with 0 although a
+    // step has failed.
     let reason = "now runs as the daemon's user, which can't start services or write below /var; if it needs root, run it through `chinthe-notify@.service` (\"Commands that need root\" in guide/notify.md)";
     statement.remark(Decide, reason, report);
     Some((statement.keyword().to_owned(), command))
@@ -101,8 +121,13 @@ pub(super) fn of_process_or_file(block: &Line, report: &mut Report) -> Option<Sc
                 script.watched = Some(("process", argument));
             }
             "file" if is_file && !argument.is_empty() => script.watched = Some(("file", argument)),
-            "init_file" if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") => {
-                report.note(statement.number, "`init_file`: not needed, a missing file counts as 0");
+            "init_file"
+                if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") =>
+            {
+                report.note(
+                    statement.number,
+                    "`init_file`: not needed, a missing file counts as 0",
+                );
             }
             "weight" if set(&mut script.weight, parse_weight(&statement.words[1..])) => {}
             _ => statement.remark(LeftOut, "not supported", report),
@@ -126,7 +151,10 @@ fn empty(name: &str, line: usize) -> Script {
         timeout: None,
         rise: 1,
         fall: 1,
-        weight: Weight { weight: 0, reverse: false },
+        weight: Weight {
+            weight: 0,
+            reverse: false,
+        },
     }
 }
 
@@ -139,12 +167,20 @@ fn parse_count(text: &str) -> Option<u32> {
     text.parse().ok().filter(|count| (1..=1000).contains(count))
 }
 
-/// Splits a command as keepalived does: a quoted command is split again, and quotes in it have their usual meaning.
+/// Splits a command as keepalived does: a quoted command is split again, and quotes in it have
+/// their usual meaning.
 fn split_command(words: &[Word]) -> Vec<String> {
-    let Some((command, arguments)) = words.split_first() else { return Vec::new() };
-    let words = split_words(&command.text, Format::Command).into_iter().chain(arguments.iter().cloned());
+    let Some((command, arguments)) = words.split_first() else {
+        return Vec::new();
+    };
+    let words = split_words(&command.text, Format::Command)
+        .into_iter()
+        .chain(arguments.iter().cloned());
     // chinthe doesn't accept empty arguments.
-    words.map(|word| word.text.replace('\0', "")).filter(|word| !word.is_empty()).collect()
+    words
+        .map(|word| word.text.replace('\0', ""))
+        .filter(|word| !word.is_empty())
+        .collect()
 }
 
 const IN_SHELL: &str = "now runs in a shell, which its special characters need; keepalived passes them to the program as arguments";
@@ -155,13 +191,15 @@ pub(super) fn read_reported_command(statement: &Line, report: &mut Report) -> Ve
     if is_in_shell {
         statement.remark(LeftOut, IN_SHELL, report);
     } else if statement.words.len() > 2 {
-        let reason = "the command now gets its arguments; keepalived ignores those outside its quotes";
+        let reason =
+            "the command now gets its arguments; keepalived ignores those outside its quotes";
         statement.remark(LeftOut, reason, report);
     }
     command
 }
 
-/// The command of a script. Returns whether it runs in a shell, which keepalived doesn't start, but its author expected.
+/// The command of a script. Returns whether it runs in a shell, which keepalived doesn't start, but
+/// its author expected.
 fn read_command(words: &[Word]) -> (Vec<String>, bool) {
     let command = split_command(words);
     let is_shell = |program: &String| matches!(file_name(program), "sh" | "bash" | "dash" | "ash");
@@ -170,27 +208,62 @@ fn read_command(words: &[Word]) -> (Vec<String>, bool) {
     if !needs_shell || checks_process(&command) {
         return (command, false);
     }
-    let text = words.iter().map(|word| word.text.replace('\0', "")).collect::<Vec<_>>().join(" ");
-    // Debian's /bin/sh has other meanings for these, or none. With `&>` it runs the command in the background.
-    let needs_bash = ["/dev/tcp/", "/dev/udp/", "&>", ">& ", ">&/", "|&", "[[", "<<<", "<(", "==", "$'"];
-    let shell = if needs_bash.iter().any(|syntax| text.contains(syntax)) { "/bin/bash" } else { "/bin/sh" };
+    let text = words
+        .iter()
+        .map(|word| word.text.replace('\0', ""))
+        .collect::<Vec<_>>()
+        .join(" ");
+    // Debian's /bin/sh has other meanings for these, or none. With `&>` it runs the command in the
+    // background.
+    let needs_bash = [
+        "/dev/tcp/",
+        "/dev/udp/",
+        "&>",
+        ">& ",
+        ">&/",
+        "|&",
+        "[[",
+        "<<<",
+        "<(",
+        "==",
+        "$'",
+    ];
+    let shell = if needs_bash.iter().any(|syntax| text.contains(syntax)) {
+        "/bin/bash"
+    } else {
+        "/bin/sh"
+    };
     (vec![shell.to_owned(), "-c".to_owned(), text], true)
 }
 
-/// Replaces a signal that only checks a process. Only root may send signals to the processes of other users.
+/// Replaces a signal that only checks a process. Only root may send signals to the processes of
+/// other users.
 ///
-/// The result is `None` if the script stays as it is. Otherwise it has whether the replacement finds the same processes.
+/// The result is `None` if the script stays as it is. Otherwise it has whether the replacement
+/// finds the same processes.
 pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)> {
     let name = checked_process(&script.command)?;
-    let words: Vec<&str> = script.command.iter().flat_map(|word| word.split_whitespace()).collect();
+    let words: Vec<&str> = script
+        .command
+        .iter()
+        .flat_map(|word| word.split_whitespace())
+        .collect();
     let program = words
         .iter()
         .map(|word| file_name(word))
         .find(|word| matches!(*word, "killall" | "pkill" | "kill"))?;
-    let has_only = |options: &str| words.iter().all(|word| !word.starts_with('-') || contains(options, word));
+    let has_only = |options: &str| {
+        words
+            .iter()
+            .all(|word| !word.starts_with('-') || contains(options, word))
+    };
     let mut replaced = script.clone();
-    // For pkill, the name is a regular expression for the 15 bytes that the kernel stores, or for a part of them.
-    let is_plain = name.len() <= 15 && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    // For pkill, the name is a regular expression for the 15 bytes that the kernel stores, or for a
+    // part of them.
+    let is_plain = name.len() <= 15
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     let is_whole = program != "pkill" || words.contains(&name.as_str());
     if program == "pkill" && !words.contains(&"-x") && !words.contains(&"--exact") {
         replaced.command = vec!["pgrep".to_owned(), name];
@@ -200,13 +273,18 @@ pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)
         (replaced.command, replaced.watched) = (Vec::new(), Some(("process", name)));
     }
     // The name of a file with a process id is only a guess for the name of the process.
-    Some((replaced, program != "kill" && is_whole && has_only("-0 -s -c -q -x -e --quiet --exact --signal")))
+    Some((
+        replaced,
+        program != "kill" && is_whole && has_only("-0 -s -c -q -x -e --quiet --exact --signal"),
+    ))
 }
 
 /// Whether a word has a meaning only in a shell.
 fn is_shell_syntax(word: &str) -> bool {
     matches!(word, "|" | "||" | "&&" | ";" | "!" | "[[")
-        || ["<", ">", "1>", "2>", "&>"].iter().any(|redirection| word.starts_with(redirection))
+        || ["<", ">", "1>", "2>", "&>"]
+            .iter()
+            .any(|redirection| word.starts_with(redirection))
         || word.contains('`')
         || word.contains("$(")
         || word.ends_with(';')
@@ -220,8 +298,12 @@ fn file_name(path: &str) -> &str {
 fn checked_process(command: &[String]) -> Option<String> {
     // Also splits the argument of `/bin/sh -c "…"`.
     let is_separator = |c: char| c.is_whitespace() || "`$();&|\"'".contains(c);
-    let words = command.iter().flat_map(|word| word.split(is_separator)).filter(|word| !word.is_empty());
-    let mut words = words.skip_while(|word| matches!(file_name(word), "sh" | "bash" | "-c" | "env" | "sudo"));
+    let words = command
+        .iter()
+        .flat_map(|word| word.split(is_separator))
+        .filter(|word| !word.is_empty());
+    let mut words =
+        words.skip_while(|word| matches!(file_name(word), "sh" | "bash" | "-c" | "env" | "sudo"));
     let program = file_name(words.next()?);
     let arguments: Vec<&str> = words.collect();
     let has = |argument: &str| arguments.contains(&argument);
@@ -262,10 +344,23 @@ mod tests {
 
     /// The command of a script in quotes.
     fn convert(text: &str) -> Vec<String> {
-        let word = Word { text: text.to_owned(), is_quoted: true, has_typographic_quotes: false };
+        let word = Word {
+            text: text.to_owned(),
+            is_quoted: true,
+            has_typographic_quotes: false,
+        };
         let (command, _) = read_command(&[word]);
-        match without_signal(&Script { command: command.clone(), ..empty("", 0) }) {
-            Some((Script { watched: Some((key, name)), .. }, _)) => vec![key.to_owned(), name],
+        match without_signal(&Script {
+            command: command.clone(),
+            ..empty("", 0)
+        }) {
+            Some((
+                Script {
+                    watched: Some((key, name)),
+                    ..
+                },
+                _,
+            )) => vec![key.to_owned(), name],
             Some((replaced, _)) => replaced.command,
             None => command,
         }
@@ -320,14 +415,29 @@ mod tests {
     #[test]
     fn quotes_inside_a_quoted_command_keep_words_together() {
         assert_eq!(convert("/bin/sh -c 'exit 0'"), ["/bin/sh", "-c", "exit 0"]);
-        assert_eq!(convert(r#"/bin/check "two words" a\ b"#), ["/bin/check", "two words", "a b"]);
+        assert_eq!(
+            convert(r#"/bin/check "two words" a\ b"#),
+            ["/bin/check", "two words", "a b"]
+        );
     }
 
     #[test]
     fn special_characters_of_a_shell_get_a_shell() {
-        assert_eq!(convert("ping -c 1 gw | grep -q ttl"), ["/bin/sh", "-c", "ping -c 1 gw | grep -q ttl"]);
-        assert_eq!(convert("</dev/tcp/127.0.0.1/80"), ["/bin/bash", "-c", "</dev/tcp/127.0.0.1/80"]);
-        assert_eq!(convert("false &>/dev/null"), ["/bin/bash", "-c", "false &>/dev/null"]);
-        assert_eq!(convert("curl -f http://a/?b&c"), ["curl", "-f", "http://a/?b&c"]);
+        assert_eq!(
+            convert("ping -c 1 gw | grep -q ttl"),
+            ["/bin/sh", "-c", "ping -c 1 gw | grep -q ttl"]
+        );
+        assert_eq!(
+            convert("</dev/tcp/127.0.0.1/80"),
+            ["/bin/bash", "-c", "</dev/tcp/127.0.0.1/80"]
+        );
+        assert_eq!(
+            convert("false &>/dev/null"),
+            ["/bin/bash", "-c", "false &>/dev/null"]
+        );
+        assert_eq!(
+            convert("curl -f http://a/?b&c"),
+            ["curl", "-f", "http://a/?b&c"]
+        );
     }
 }

@@ -9,7 +9,10 @@ const MAX_DEPTH: usize = 16;
 
 /// Reads all statements. Mistakes are repaired or skipped, and reported.
 pub(super) fn read(text: &str, report: &mut Report) -> Vec<Line> {
-    let mut parser = Parser { open_blocks: vec![Vec::new()], skipped_blocks: 0 };
+    let mut parser = Parser {
+        open_blocks: vec![Vec::new()],
+        skipped_blocks: 0,
+    };
     for (index, line) in text.lines().enumerate() {
         let line_number = index + 1;
         let mut words = Vec::new();
@@ -38,8 +41,10 @@ pub(super) fn read(text: &str, report: &mut Report) -> Vec<Line> {
             }
             if word.text.ends_with(';') {
                 word.text.pop();
-                report
-                    .repaired(line_number, "removed a semicolon, which keepalived reads as part of the text");
+                report.repaired(
+                    line_number,
+                    "removed a semicolon, which keepalived reads as part of the text",
+                );
             }
             if !word.text.is_empty() {
                 words.push(word);
@@ -68,7 +73,11 @@ impl Parser {
     /// Adds a statement if there are any `words`, and empties them.
     fn add_statement(&mut self, number: usize, words: &mut Vec<Word>) {
         if !words.is_empty() && self.skipped_blocks == 0 {
-            self.current_block().push(Line { number, words: std::mem::take(words), ..Line::default() });
+            self.current_block().push(Line {
+                number,
+                words: std::mem::take(words),
+                ..Line::default()
+            });
         }
         words.clear();
     }
@@ -79,10 +88,23 @@ impl Parser {
             report.left_out(line, "this block is nested too deeply");
             return;
         }
-        // A brace on its own line belongs to the statement before it, if there is one without a block.
-        if self.current_block().last().is_none_or(|statement| statement.block.is_some()) {
-            let brace = Word { text: "{".into(), is_quoted: false, has_typographic_quotes: false };
-            self.current_block().push(Line { number: line, words: vec![brace], ..Line::default() });
+        // A brace on its own line belongs to the statement before it, if there is one without a
+        // block.
+        if self
+            .current_block()
+            .last()
+            .is_none_or(|statement| statement.block.is_some())
+        {
+            let brace = Word {
+                text: "{".into(),
+                is_quoted: false,
+                has_typographic_quotes: false,
+            };
+            self.current_block().push(Line {
+                number: line,
+                words: vec![brace],
+                ..Line::default()
+            });
         }
         self.open_blocks.push(Vec::new());
     }
@@ -107,14 +129,19 @@ impl Parser {
         while self.open_blocks.len() > 1 {
             let parent = &self.open_blocks[self.open_blocks.len() - 2];
             let line = parent.last().map_or(0, |statement| statement.number);
-            report.repaired(line, "added the missing closing brace of this block at the end of the file");
+            report.repaired(
+                line,
+                "added the missing closing brace of this block at the end of the file",
+            );
             self.close_block(line, report);
         }
         self.open_blocks.remove(0)
     }
 
     fn current_block(&mut self) -> &mut Vec<Line> {
-        self.open_blocks.last_mut().expect("the first entry is never removed")
+        self.open_blocks
+            .last_mut()
+            .expect("the first entry is never removed")
     }
 }
 
@@ -135,13 +162,21 @@ mod tests {
             Some(block) => format!("{}@{}[{}]", s.keyword(), s.number, outline(block)),
             None => format!("{}@{}", s.keyword(), s.number),
         };
-        statements.iter().map(outline_one).collect::<Vec<_>>().join(" ")
+        statements
+            .iter()
+            .map(outline_one)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
     fn braces_may_be_on_any_line() {
-        let (statements, remarks) = parse("a b {\n  c d\n  e { f }\n}\ng\n{\n h\n}\ni { j\n}l m{ n } o p;");
-        assert_eq!(outline(&statements), "a@1[c@2 e@3[f@3]] g@5[h@7] i@9[j@9] l@10[n@10] o@10");
+        let (statements, remarks) =
+            parse("a b {\n  c d\n  e { f }\n}\ng\n{\n h\n}\ni { j\n}l m{ n } o p;");
+        assert_eq!(
+            outline(&statements),
+            "a@1[c@2 e@3[f@3]] g@5[h@7] i@9[j@9] l@10[n@10] o@10"
+        );
         assert_eq!(remarks, 1);
     }
 

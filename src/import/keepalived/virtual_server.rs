@@ -18,20 +18,32 @@ const UDP_TIMEOUT: Duration = Duration::from_secs(300);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const SETTINGS: &Unconverted = &[
-    (Note, "chinthe relays connections itself", "lb_kind lvs_method"),
+    (
+        Note,
+        "chinthe relays connections itself",
+        "lb_kind lvs_method",
+    ),
     (
         LeftOut,
         "only single client addresses keep their backend",
         "persistence_engine persistence_granularity",
     ),
-    (LeftOut, "all datagrams of a client's port get the same backend", "ops"),
+    (
+        LeftOut,
+        "all datagrams of a client's port get the same backend",
+        "ops",
+    ),
     (
         LeftOut,
         "not supported; see `chinthe events` and the metrics",
         "notify_up notify_down quorum_up quorum_down smtp_alert",
     ),
     (LeftOut, "not supported", "quorum hysteresis"),
-    (LeftOut, "health checks have the node's own address, and no mark", "bindto bind_if bind_port fwmark"),
+    (
+        LeftOut,
+        "health checks have the node's own address, and no mark",
+        "bindto bind_if bind_port fwmark",
+    ),
     (Note, "checks run as the daemon's user", "user"),
     (Note, "keepalived ignores it, too", "nat_mask net_mask"),
     (
@@ -43,7 +55,11 @@ const SETTINGS: &Unconverted = &[
 ];
 
 const SERVER_SETTINGS: &Unconverted = &[
-    (Note, "a backend gets connections again as soon as it is below its limit", "lthreshold"),
+    (
+        Note,
+        "a backend gets connections again as soon as it is below its limit",
+        "lthreshold",
+    ),
     (Decide, OTHER_CHECK, "DNS_CHECK BFD_CHECK FILE_CHECK"),
 ];
 
@@ -54,17 +70,33 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
         report.left_out(block.number, format!("{quoted}: not an address and a port"));
         return None;
     };
-    let mut service = Service::new(report.file, block.number, quoted.trim_matches('`').to_owned());
+    let mut service = Service::new(
+        report.file,
+        block.number,
+        quoted.trim_matches('`').to_owned(),
+    );
     service.name = valid_name(&format!("virtual-{}-{}", address.ip(), address.port()));
-    service.listen.push(Listener { address, is_implied: false });
+    service.listen.push(Listener {
+        address,
+        is_implied: false,
+    });
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     for statement in block.children() {
         let (line, argument, quoted) = (statement.number, statement.argument(), statement.quote());
         match statement.keyword() {
             keyword if contains(INHERITED, keyword) => {}
             "lb_algo" | "lvs_sched" => {
-                if !service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)) {
-                    service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
+                if !service
+                    .options
+                    .set_text(key::SERVICE_BALANCE, algorithm(argument))
+                {
+                    service.remark(
+                        line,
+                        LeftOut,
+                        &quoted,
+                        "not supported; the default applies",
+                        report,
+                    );
                 }
             }
             "protocol" if argument == "TCP" => {}
@@ -74,7 +106,13 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
                 service.options.set_text(key::SERVICE_PROTOCOL, "udp");
             }
             "persistence_timeout" => {}
-            "protocol" => service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report),
+            "protocol" => service.remark(
+                line,
+                Decide,
+                &quoted,
+                "chinthe only relays TCP and UDP",
+                report,
+            ),
             "sorry_server" => {
                 let number = service.backends.len();
                 read_server(statement, block, &mut service, report);
@@ -91,7 +129,13 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
     }
     service.share_checks();
     if service.backends.is_empty() && service.is_enabled() {
-        service.remark(block.number, Decide, &quoted, "there is no server that can be used", report);
+        service.remark(
+            block.number,
+            Decide,
+            &quoted,
+            "there is no server that can be used",
+            report,
+        );
     }
     let reason = "backends see the node's address, not the client's";
     service.remark(block.number, LeftOut, &quoted, reason, report);
@@ -112,7 +156,13 @@ fn algorithm(scheduler: &str) -> &str {
 fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut Report) {
     let quoted = block.quote();
     let Some(address) = read_address(block) else {
-        service.remark(block.number, Decide, &quoted, "not an address and a port", report);
+        service.remark(
+            block.number,
+            Decide,
+            &quoted,
+            "not an address and a port",
+            report,
+        );
         return;
     };
     let mut options = Options::default();
@@ -123,7 +173,8 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
         match statement.keyword() {
             "weight" if options.set(key::SERVICE_BACKEND_WEIGHT, argument) => {}
             "uthreshold"
-                if argument == "0" || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument) => {}
+                if argument == "0"
+                    || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument) => {}
             keyword if contains(INHERITED, keyword) => {}
             "PING_CHECK" => {
                 service.remark(
@@ -134,7 +185,10 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
                     report,
                 );
                 if !is_checked {
-                    options.set_text(key::SERVICE_CHECK_TYPE, if service.is_udp() { "udp" } else { "tcp" });
+                    options.set_text(
+                        key::SERVICE_CHECK_TYPE,
+                        if service.is_udp() { "udp" } else { "tcp" },
+                    );
                 }
             }
             keyword if CHECKERS.iter().any(|(name, _)| *name == keyword) => {
@@ -144,7 +198,12 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
                     continue;
                 }
                 is_checked = true;
-                options.extend(checker::read([statement, block, parent], address, service, report));
+                options.extend(checker::read(
+                    [statement, block, parent],
+                    address,
+                    service,
+                    report,
+                ));
             }
             _ => remark(statement, SERVER_SETTINGS, service, report),
         }
@@ -152,23 +211,51 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
     let is_checked = options.get(key::SERVICE_CHECK_TYPE).is_some();
     let is_taken = |name: &str| service.backends.iter().any(|known| known.name == name);
     let name = unique_name(&valid_name(&address.ip().to_string()), is_taken);
-    service.backends.push(Backend { name, is_checked, options });
+    service.backends.push(Backend {
+        name,
+        is_checked,
+        options,
+    });
 }
 
 /// The value of a setting in the block itself.
 fn setting<'s>(block: &'s Line, keyword: &str) -> Option<&'s str> {
-    block.children().iter().find(|child| child.keyword() == keyword).map(Line::argument)
+    block
+        .children()
+        .iter()
+        .find(|child| child.keyword() == keyword)
+        .map(Line::argument)
 }
 
-pub(super) fn remark(statement: &Line, table: &Unconverted, service: &mut Service, report: &mut Report) {
-    let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, statement.keyword()));
-    let (severity, reason) =
-        row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| (*severity, *reason));
-    service.remark(statement.number, severity, &statement.quote(), reason, report);
+pub(super) fn remark(
+    statement: &Line,
+    table: &Unconverted,
+    service: &mut Service,
+    report: &mut Report,
+) {
+    let row = table
+        .iter()
+        .chain(SETTINGS)
+        .find(|(_, _, keywords)| contains(keywords, statement.keyword()));
+    let (severity, reason) = row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| {
+        (*severity, *reason)
+    });
+    service.remark(
+        statement.number,
+        severity,
+        &statement.quote(),
+        reason,
+        report,
+    );
 }
 
 /// The address and port after the keyword.
 fn read_address(block: &Line) -> Option<SocketAddr> {
-    let [_, host, port, ..] = &block.words[..] else { return None };
-    Some(SocketAddr::new(host.text.parse().ok()?, port.text.parse().ok().filter(|port| *port > 0)?))
+    let [_, host, port, ..] = &block.words[..] else {
+        return None;
+    };
+    Some(SocketAddr::new(
+        host.text.parse().ok()?,
+        port.text.parse().ok().filter(|port| *port > 0)?,
+    ))
 }

@@ -1,4 +1,5 @@
-//! `import`: the files of a blog post about keepalived and haproxy, and keywords that real files contain.
+//! `import`: the files of a blog post about keepalived and haproxy, and keywords that real files
+//! contain.
 
 use std::fmt::Write as _;
 
@@ -16,11 +17,17 @@ const HA1: &str = include_str!("../../../tests/fixtures/post/keepalived-ha1.conf
 const HA2: &str = include_str!("../../../tests/fixtures/post/keepalived-ha2.conf");
 
 fn files(files: &[(&str, &str)]) -> Vec<(String, String)> {
-    files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
+    files
+        .iter()
+        .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()))
+        .collect()
 }
 
 /// Imports on a machine called `this-host`.
-fn import(keepalived: &[(String, String)], haproxy: &[(String, String)]) -> Result<Imported, ImportError> {
+fn import(
+    keepalived: &[(String, String)],
+    haproxy: &[(String, String)],
+) -> Result<Imported, ImportError> {
     chinthe_import::import(keepalived, haproxy, "this-host")
 }
 
@@ -32,8 +39,17 @@ fn import_post() -> Imported {
 
 /// Imports one file of each kind. An empty text stands for no file.
 fn import_texts(keepalived: &str, haproxy: &str) -> Result<Imported, ImportError> {
-    let file = |name, text: &str| if text.is_empty() { Vec::new() } else { files(&[(name, text)]) };
-    import(&file("keepalived-n1.conf", keepalived), &file("haproxy.cfg", haproxy))
+    let file = |name, text: &str| {
+        if text.is_empty() {
+            Vec::new()
+        } else {
+            files(&[(name, text)])
+        }
+    };
+    import(
+        &file("keepalived-n1.conf", keepalived),
+        &file("haproxy.cfg", haproxy),
+    )
 }
 
 fn config(imported: &Imported) -> Config {
@@ -43,20 +59,34 @@ fn config(imported: &Imported) -> Config {
 }
 
 fn remarks(imported: &Imported, severity: Severity) -> Vec<String> {
-    imported.report.iter().filter(|line| line.severity == severity).map(ToString::to_string).collect()
+    imported
+        .report
+        .iter()
+        .filter(|line| line.severity == severity)
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[track_caller]
 fn assert_reported(imported: &Imported, expected: &str) {
     let all: Vec<String> = imported.report.iter().map(ToString::to_string).collect();
-    assert!(all.iter().any(|line| line == expected), "missing: {expected}\n{}", all.join("\n"));
+    assert!(
+        all.iter().any(|line| line == expected),
+        "missing: {expected}\n{}",
+        all.join("\n")
+    );
 }
 
 /// The best result for the keepalived.conf of a single node.
 #[track_caller]
 fn assert_lacks_only_priorities(imported: &Imported) {
-    let open = [Severity::LeftOut, Severity::Decide].map(|severity| remarks(imported, severity)).concat();
-    assert!(matches!(&open[..], [line] if line.contains("priority of the other nodes")), "{open:#?}");
+    let open = [Severity::LeftOut, Severity::Decide]
+        .map(|severity| remarks(imported, severity))
+        .concat();
+    assert!(
+        matches!(&open[..], [line] if line.contains("priority of the other nodes")),
+        "{open:#?}"
+    );
 }
 
 #[test]
@@ -65,9 +95,13 @@ fn the_files_of_the_post_become_config_post_toml() {
     if imported.toml != include_str!("../../../config/post.toml") {
         let new = std::env::temp_dir().join("chinthe-post.toml");
         std::fs::write(&new, &imported.toml).expect("the temporary folder is writable");
-        panic!("config/post.toml is out of date; the new text is in {}", new.display());
+        panic!(
+            "config/post.toml is out of date; the new text is in {}",
+            new.display()
+        );
     }
-    let (_, lints) = config::parse(&imported.toml, "post.toml").expect("the configuration is valid");
+    let (_, lints) =
+        config::parse(&imported.toml, "post.toml").expect("the configuration is valid");
     assert_eq!(lints, []);
 }
 
@@ -94,8 +128,11 @@ fn mistakes_in_the_post_are_repaired_and_reported() {
             ),
         ]
     };
-    let expected =
-        [expected("keepalived-ha1.conf", "master"), expected("keepalived-ha2.conf", "backup")].concat();
+    let expected = [
+        expected("keepalived-ha1.conf", "master"),
+        expected("keepalived-ha2.conf", "backup"),
+    ]
+    .concat();
     assert_eq!(remarks(&import_post(), Severity::Repaired), expected);
 }
 
@@ -117,14 +154,20 @@ fn lines_of_the_post_that_are_not_needed_are_explained() {
 fn the_nodes_of_the_post_keep_their_priorities() {
     let config = config(&import_post());
     let vip = &config.vips[0];
-    assert_eq!((vip.priority.on("ha1"), vip.priority.on("ha2")), (Some(&101), Some(&100)));
-    assert_eq!((vip.track[0].what, vip.track[0].weight), (Tracked::Service(config.services[0].id), 2));
+    assert_eq!(
+        (vip.priority.on("ha1"), vip.priority.on("ha2")),
+        (Some(&101), Some(&100))
+    );
+    assert_eq!(
+        (vip.track[0].what, vip.track[0].weight),
+        (Tracked::Service(config.services[0].id), 2)
+    );
 }
 
 #[test]
 fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
-    let imported =
-        import(&files(&[("/etc/keepalived/keepalived-ha1.conf", HA1)]), &[]).expect("the file has a VIP");
+    let imported = import(&files(&[("/etc/keepalived/keepalived-ha1.conf", HA1)]), &[])
+        .expect("the file has a VIP");
     let config = config(&imported);
     assert_eq!(config.cluster.seeds.len(), 2);
     assert_eq!(config.cluster.nodes.keys().collect::<Vec<_>>(), ["ha1"]);
@@ -136,7 +179,10 @@ fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
 #[test]
 fn haproxy_cfg_alone_makes_services_without_seeds() {
     let imported = import_texts("", HAPROXY).expect("the file has a service");
-    assert_reported(&imported, "to do: haproxy.cfg: no node's address is known: add the nodes to `seeds`");
+    assert_reported(
+        &imported,
+        "to do: haproxy.cfg: no node's address is known: add the nodes to `seeds`",
+    );
     let config = config(&imported);
     assert!(config.vips.is_empty() && config.cluster.seeds.is_empty());
     assert_eq!(config.services[0].backends.len(), 2);
@@ -145,12 +191,22 @@ fn haproxy_cfg_alone_makes_services_without_seeds() {
 #[test]
 fn router_id_names_a_node_unless_two_nodes_have_the_same() {
     let names = |ids: [&str; 2]| {
-        let [first, second] = [HA1, HA2].map(|text| format!("global_defs {{\n  router_id ID\n}}\n{text}"));
+        let [first, second] =
+            [HA1, HA2].map(|text| format!("global_defs {{\n  router_id ID\n}}\n{text}"));
         let nodes = [first.replace("ID", ids[0]), second.replace("ID", ids[1])];
-        let imported =
-            import(&files(&[("a/keepalived.conf", &nodes[0]), ("b/keepalived.conf", &nodes[1])]), &[]);
+        let imported = import(
+            &files(&[
+                ("a/keepalived.conf", &nodes[0]),
+                ("b/keepalived.conf", &nodes[1]),
+            ]),
+            &[],
+        );
         let imported = imported.expect("the files have a VIP");
-        config(&imported).cluster.nodes.into_keys().collect::<Vec<_>>()
+        config(&imported)
+            .cluster
+            .nodes
+            .into_keys()
+            .collect::<Vec<_>>()
     };
     assert_eq!(names(["lb-1", "lb-2"]), ["lb-1", "lb-2"]);
     // Both have the name of keepalived's example.
@@ -160,8 +216,12 @@ fn router_id_names_a_node_unless_two_nodes_have_the_same() {
 #[test]
 fn a_node_without_a_name_has_the_hostname_and_the_report_says_what_depends_on_it() {
     let text = format!("{INSTANCE}}}\n").replace("unicast_src_ip 10.0.0.1", "");
-    let imported = import(&files(&[("/etc/keepalived/keepalived.conf", &text)]), &[]).expect("it has a VIP");
-    assert_eq!(config(&imported).vips[0].priority.on("this-host"), Some(&150));
+    let imported =
+        import(&files(&[("/etc/keepalived/keepalived.conf", &text)]), &[]).expect("it has a VIP");
+    assert_eq!(
+        config(&imported).vips[0].priority.on("this-host"),
+        Some(&150)
+    );
     assert_reported(
         &imported,
         "to do: /etc/keepalived/keepalived.conf: this node is called `this-host`, which must be its hostname; otherwise start chinthe with `--node this-host`, or rename it in the new file",
@@ -179,8 +239,19 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
     let imported = import_texts(&text, "").expect("the file has a VIP");
     let config = config(&imported);
     let check = &config.checks[0];
-    assert_eq!(check.kind, CheckKind::Command(vec!["/usr/local/bin/check".into(), "arg".into()]));
-    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (3, 2, 10, 2));
+    assert_eq!(
+        check.kind,
+        CheckKind::Command(vec!["/usr/local/bin/check".into(), "arg".into()])
+    );
+    assert_eq!(
+        (
+            check.interval.as_secs(),
+            check.timeout.as_secs(),
+            check.fall,
+            check.rise
+        ),
+        (3, 2, 10, 2)
+    );
     assert_eq!(
         (config.vips[0].track[0].what, config.vips[0].track[0].weight),
         (Tracked::Check(check.id), -20)
@@ -226,7 +297,12 @@ fn listen(lines: &str) -> Imported {
 #[track_caller]
 fn only_service(imported: &Imported) -> Service {
     let config = config(imported);
-    assert_eq!((config.services.len(), config.disabled_services.len()), (1, 0), "{}", imported.toml);
+    assert_eq!(
+        (config.services.len(), config.disabled_services.len()),
+        (1, 0),
+        "{}",
+        imported.toml
+    );
     config.services.into_iter().next().expect("there is one")
 }
 
@@ -242,17 +318,38 @@ fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_f
             " option tcp-check\n tcp-check connect\n tcp-check connect addr 10.0.0.4\n server s 10.0.0.3:5432 check",
             "`check` of server s",
         ),
-        (" option redis-check now\n server s 10.0.0.3:5432 check", "`option redis-check now`"),
+        (
+            " option redis-check now\n server s 10.0.0.3:5432 check",
+            "`option redis-check now`",
+        ),
         (
             " option tcp-check\n tcp-check send \"${PASSWORD}\"\n server s 10.0.0.3:5432 check",
             "PASSWORD has no value",
         ),
-        (" option spop-check\n server s 10.0.0.3:5432 check", "`option spop-check`"),
-        (" server s 10.0.0.3:5432 check addr db.example", "`addr` of server s"),
-        (" option mysql-check\n server s 10.0.0.3:5432 check check-ssl", "`check-ssl` of server s"),
-        (" default-server agent-check\n server s 10.0.0.3:5432 check", "`agent-check` of server s"),
-        (" server s 10.0.0.3:5432 send-proxy-v2-ssl", "`send-proxy-v2-ssl` of server s"),
-        (" server s 10.0.0.3:5432 ssl verify none", "`ssl` of server s"),
+        (
+            " option spop-check\n server s 10.0.0.3:5432 check",
+            "`option spop-check`",
+        ),
+        (
+            " server s 10.0.0.3:5432 check addr db.example",
+            "`addr` of server s",
+        ),
+        (
+            " option mysql-check\n server s 10.0.0.3:5432 check check-ssl",
+            "`check-ssl` of server s",
+        ),
+        (
+            " default-server agent-check\n server s 10.0.0.3:5432 check",
+            "`agent-check` of server s",
+        ),
+        (
+            " server s 10.0.0.3:5432 send-proxy-v2-ssl",
+            "`send-proxy-v2-ssl` of server s",
+        ),
+        (
+            " server s 10.0.0.3:5432 ssl verify none",
+            "`ssl` of server s",
+        ),
         (" server s $DB:5432", "server s: `${DB}:5432`"),
         (
             " acl inside src -f /etc/inside\n tcp-request connection reject if !inside\n server s 10.0.0.3:5432",
@@ -262,15 +359,30 @@ fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_f
             " tcp-request connection accept if { src 10.0.0.5 }\n server s 10.0.0.3:5432",
             "`tcp-request connection accept if { src 10.0.0.5 }`",
         ),
-        (" bind *:81 interface eth0\n server s 10.0.0.3:5432", "`interface eth0` of `bind *:81`"),
-        (" bind *:81 accept-proxy\n server s 10.0.0.3:5432", "`accept-proxy` of `bind *:81`"),
-        (" bind db.example.net:81\n server s 10.0.0.3:5432", "`db.example.net:81`: not an IP address"),
+        (
+            " bind *:81 interface eth0\n server s 10.0.0.3:5432",
+            "`interface eth0` of `bind *:81`",
+        ),
+        (
+            " bind *:81 accept-proxy\n server s 10.0.0.3:5432",
+            "`accept-proxy` of `bind *:81`",
+        ),
+        (
+            " bind db.example.net:81\n server s 10.0.0.3:5432",
+            "`db.example.net:81`: not an IP address",
+        ),
         (
             " mode http\n http-request deny if { path /admin }\n server s 10.0.0.3:5432",
             "`http-request deny if { path /admin }`",
         ),
-        (" use_backend %[path,map(/x)]\n server s 10.0.0.3:5432", "`use_backend %[path,map(/x)]`"),
-        (" wizardry on\n server s 10.0.0.3:5432", "`wizardry on`: unknown keyword"),
+        (
+            " use_backend %[path,map(/x)]\n server s 10.0.0.3:5432",
+            "`use_backend %[path,map(/x)]`",
+        ),
+        (
+            " wizardry on\n server s 10.0.0.3:5432",
+            "`wizardry on`: unknown keyword",
+        ),
     ] {
         let imported = listen(lines);
         let config = config(&imported);
@@ -279,9 +391,17 @@ fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_f
             (0, &["web".to_owned()][..]),
             "{lines}"
         );
-        let comment = imported.toml.lines().any(|line| line.starts_with('#') && line.contains(named));
+        let comment = imported
+            .toml
+            .lines()
+            .any(|line| line.starts_with('#') && line.contains(named));
         assert!(comment, "no comment names {named}:\n{}", imported.toml);
-        assert!(remarks(&imported, Severity::Decide).iter().any(|line| line.contains(named)), "{lines}");
+        assert!(
+            remarks(&imported, Severity::Decide)
+                .iter()
+                .any(|line| line.contains(named)),
+            "{lines}"
+        );
         assert!(!imported.is_complete());
         // Once the operator has decided, the service is complete.
         let decided = imported.toml.replace("enabled = false\n", "");
@@ -313,12 +433,23 @@ fn lines_without_an_effect_disable_nothing() {
 
 #[test]
 fn tls_termination_names_the_two_other_ways() {
-    let imported = import_texts("", "listen web\n bind *:443 ssl crt /x.pem\n server s 10.0.0.3:80 check\n");
+    let imported = import_texts(
+        "",
+        "listen web\n bind *:443 ssl crt /x.pem\n server s 10.0.0.3:80 check\n",
+    );
     let toml = imported.expect("the file has a service").toml;
-    let comment =
-        toml.lines().find(|line| line.contains("`ssl` of `bind *:443`")).expect("a comment has the reason");
-    assert!(comment.contains("passes through") && comment.contains("a TLS server"), "{comment}");
-    assert!(toml.contains("enabled = false\nlisten = [\"0.0.0.0:443\"]"), "{toml}");
+    let comment = toml
+        .lines()
+        .find(|line| line.contains("`ssl` of `bind *:443`"))
+        .expect("a comment has the reason");
+    assert!(
+        comment.contains("passes through") && comment.contains("a TLS server"),
+        "{comment}"
+    );
+    assert!(
+        toml.contains("enabled = false\nlisten = [\"0.0.0.0:443\"]"),
+        "{toml}"
+    );
 }
 
 #[test]
@@ -332,9 +463,15 @@ fn bind_takes_all_notations_of_addresses() {
         ("ipv6@:80", "[::]:80 0.0.0.0:80"),
         ("*:80,:::80", "0.0.0.0:80 [::]:80"),
         ("2001:db8::1:80", "[2001:db8::1]:80"),
-        ("localhost:80,10.0.0.1:81-83", "127.0.0.1:80 10.0.0.1:81 10.0.0.1:82 10.0.0.1:83"),
+        (
+            "localhost:80,10.0.0.1:81-83",
+            "127.0.0.1:80 10.0.0.1:81 10.0.0.1:82 10.0.0.1:83",
+        ),
     ] {
-        let imported = import_texts("", &format!("listen web\n bind {bind}\n server s 10.0.0.3:80 check\n"));
+        let imported = import_texts(
+            "",
+            &format!("listen web\n bind {bind}\n server s 10.0.0.3:80 check\n"),
+        );
         let service = only_service(&imported.expect("the file has a service"));
         let all: Vec<String> = service.listen.iter().map(ToString::to_string).collect();
         assert_eq!(all.join(" "), listens, "{bind}");
@@ -342,19 +479,40 @@ fn bind_takes_all_notations_of_addresses() {
     // IPv4 of the first service belongs to the second one, which has it explicitly.
     let text = "listen a\n bind :::80\n server s 10.0.0.3:80 check\nlisten b\n bind *:80\n server s 10.0.0.3:81 check\n";
     let config = config(&import_texts("", text).expect("the file has services"));
-    assert_eq!(config.services.iter().map(|service| service.listen.len()).collect::<Vec<_>>(), [1, 1]);
+    assert_eq!(
+        config
+            .services
+            .iter()
+            .map(|service| service.listen.len())
+            .collect::<Vec<_>>(),
+        [1, 1]
+    );
 }
 
 #[test]
 fn servers_without_a_port_make_a_service_for_each_port() {
-    let text = "listen web\n bind *:80-81\n server a 10.0.0.3 check\n server b 10.0.0.3:+8000 check\n";
+    let text =
+        "listen web\n bind *:80-81\n server a 10.0.0.3 check\n server b 10.0.0.3:+8000 check\n";
     let config = config(&import_texts("", text).expect("the file has a service"));
-    let backends =
-        |index: usize| config.services[index].backends.iter().map(|backend| backend.address.clone());
+    let backends = |index: usize| {
+        config.services[index]
+            .backends
+            .iter()
+            .map(|backend| backend.address.clone())
+    };
     let address = |text: &str| config::parse_endpoint(text, None);
-    assert_eq!(backends(0).map(Some).collect::<Vec<_>>(), [address("10.0.0.3:80"), address("10.0.0.3:8080")]);
-    assert_eq!(backends(1).map(Some).collect::<Vec<_>>(), [address("10.0.0.3:81"), address("10.0.0.3:8081")]);
-    assert_eq!((&*config.services[0].name, &*config.services[1].name), ("web-80", "web-81"));
+    assert_eq!(
+        backends(0).map(Some).collect::<Vec<_>>(),
+        [address("10.0.0.3:80"), address("10.0.0.3:8080")]
+    );
+    assert_eq!(
+        backends(1).map(Some).collect::<Vec<_>>(),
+        [address("10.0.0.3:81"), address("10.0.0.3:8081")]
+    );
+    assert_eq!(
+        (&*config.services[0].name, &*config.services[1].name),
+        ("web-80", "web-81")
+    );
 }
 
 /// The health checks of a `listen` section's servers, as options of the service or of the backends.
@@ -362,7 +520,11 @@ fn servers_without_a_port_make_a_service_for_each_port() {
 fn checks(lines: &str) -> Vec<HealthCheck> {
     let imported = listen(lines);
     assert!(imported.is_complete(), "{lines}: {:?}", imported.report);
-    only_service(&imported).backends.into_iter().map(|backend| backend.check).collect()
+    only_service(&imported)
+        .backends
+        .into_iter()
+        .map(|backend| backend.check)
+        .collect()
 }
 
 /// The health check that a service with `check = { … }` has.
@@ -377,7 +539,10 @@ fn check_of(check: &str) -> HealthCheck {
 #[test]
 fn health_checks_of_haproxy_ask_the_same_questions() {
     for (lines, expected) in [
-        ("option httpchk", r#"type = 'http', request = "OPTIONS / HTTP/1.0\r\n\r\n", strict = true"#),
+        (
+            "option httpchk",
+            r#"type = 'http', request = "OPTIONS / HTTP/1.0\r\n\r\n", strict = true"#,
+        ),
         (
             r"option httpchk HEAD /x?y=1 HTTP/1.1\r\nHost:\ db.example\r\nUser-Agent:\ haproxy",
             r#"type = 'http', request = "HEAD /x?y=1 HTTP/1.1\r\nhost: db.example\r\nuser-agent: haproxy\r\nconnection: close\r\n\r\n", strict = true"#,
@@ -398,13 +563,22 @@ fn health_checks_of_haproxy_ask_the_same_questions() {
  tcp-check expect binary 0a"#,
             r#"steps = [{ send = "PING\r\n" }, { expect = '\+PONG' }, { send = "info replication\r\n" }, { expect = '^role: ?master\n?$' }, { send_hex = '00ff' }, { expect_hex = '0a' }]"#,
         ),
-        ("option tcp-check\n tcp-check connect port 8008", "port = 8008"),
+        (
+            "option tcp-check\n tcp-check connect port 8008",
+            "port = 8008",
+        ),
         ("option mysql-check", "type = 'mysql', login = 'none'"),
-        ("option mysql-check user u", "type = 'mysql', user = 'u', login = 'post-41'"),
+        (
+            "option mysql-check user u",
+            "type = 'mysql', user = 'u', login = 'post-41'",
+        ),
         ("option pgsql-check user u", "type = 'postgres', user = 'u'"),
         ("option redis-check", "type = 'redis'"),
         // The last option counts.
-        ("option httpchk GET /healthz\n option ssl-hello-chk", "type = 'tls-hello'"),
+        (
+            "option httpchk GET /healthz\n option ssl-hello-chk",
+            "type = 'tls-hello'",
+        ),
         ("option tcp-check\n no option tcp-check", ""),
     ] {
         assert_eq!(
@@ -419,11 +593,17 @@ fn health_checks_of_haproxy_ask_the_same_questions() {
 fn a_health_check_compares_as_many_bytes_as_fit_into_the_buffer_of_haproxy() {
     for (option, size, expected) in [
         ("option httpchk", "32768", Some(32_768)),
-        ("option tcp-check\n tcp-check expect string a", "8k", Some(8192)),
+        (
+            "option tcp-check\n tcp-check expect string a",
+            "8k",
+            Some(8192),
+        ),
         ("option redis-check", "32768", None),
         ("", "32768", None),
     ] {
-        let checks = checks(&format!(" {option}\n server s 10.0.0.3:80 check\nglobal\n tune.bufsize {size}"));
+        let checks = checks(&format!(
+            " {option}\n server s 10.0.0.3:80 check\nglobal\n tune.bufsize {size}"
+        ));
         assert_eq!(checks[0].max_bytes, expected, "{option}");
     }
 }
@@ -432,7 +612,10 @@ fn a_health_check_compares_as_many_bytes_as_fit_into_the_buffer_of_haproxy() {
 fn each_server_has_its_own_port_and_intervals() {
     let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl verify none\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
     let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", strict = true, interval = '1s', interval_down = '3s', connect_timeout = '1s', timeout = '4s', fall = 2"#;
-    let expected = [format!("{common}, port = 81, tls = true"), format!("{common}, rise = 1")];
+    let expected = [
+        format!("{common}, port = 81, tls = true"),
+        format!("{common}, rise = 1"),
+    ];
     let all = checks(lines);
     assert_eq!(all[..2], expected.map(|check| check_of(&check)));
     // The request is meant for the servers with `check` only.
@@ -445,13 +628,23 @@ fn each_server_has_its_own_port_and_intervals() {
 
 #[test]
 fn backup_servers_stay_backups() {
-    let backups =
-        |service: Service| service.backends.iter().map(|backend| backend.backup).collect::<Vec<_>>();
+    let backups = |service: Service| {
+        service
+            .backends
+            .iter()
+            .map(|backend| backend.backup)
+            .collect::<Vec<_>>()
+    };
     let imported = listen(" server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check backup");
     assert!(imported.is_complete());
     assert_eq!(backups(only_service(&imported)), [false, true]);
     let text = "virtual_server 10.0.0.9 80 {\n sorry_server 10.0.0.5 80\n real_server 10.0.0.3 80 {\n}\n}\n";
-    assert_eq!(backups(only_service(&import_texts(text, "").expect("it has a service"))), [true, false]);
+    assert_eq!(
+        backups(only_service(
+            &import_texts(text, "").expect("it has a service")
+        )),
+        [true, false]
+    );
 }
 
 #[test]
@@ -467,22 +660,36 @@ fn a_stick_table_becomes_the_balance_by_source_and_is_reported() {
 fn servers_keep_their_limits_of_connections() {
     let servers = " default-server maxconn 7\n server a 10.0.0.3:80\n server b 10.0.0.4:80 maxconn 8\n server c 10.0.0.5:80 maxconn 0";
     let service = only_service(&listen(servers));
-    let limits: Vec<_> = service.backends.iter().map(|backend| backend.max_connections).collect();
-    assert_eq!((limits, service.max_connections), (vec![Some(7), Some(8), None], None));
+    let limits: Vec<_> = service
+        .backends
+        .iter()
+        .map(|backend| backend.max_connections)
+        .collect();
+    assert_eq!(
+        (limits, service.max_connections),
+        (vec![Some(7), Some(8), None], None)
+    );
 }
 
 #[test]
 fn the_balance_of_haproxy_is_kept() {
     for balance in ["leastconn", "source", "first", "random"] {
         let imported = listen(&format!(" balance {balance}\n server a 10.0.0.3:80"));
-        assert!(imported.toml.contains(&format!("balance = \"{balance}\"")), "{}", imported.toml);
+        assert!(
+            imported.toml.contains(&format!("balance = \"{balance}\"")),
+            "{}",
+            imported.toml
+        );
     }
 }
 
 #[test]
-fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules_disable_the_service() {
+fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules_disable_the_service()
+ {
     let limited = |condition: &str| {
-        listen(&format!(" tcp-request connection reject if {condition}\n server a 10.0.0.3:80"))
+        listen(&format!(
+            " tcp-request connection reject if {condition}\n server a 10.0.0.3:80"
+        ))
     };
     for condition in [
         "{ src_conn_cur ge 10 }",
@@ -490,7 +697,11 @@ fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules
         "{ sc0_conn_cur gt 10 }",
         "{ sc_conn_cur(0) ge 11 }",
     ] {
-        assert_eq!(only_service(&limited(condition)).max_connections_per_source, Some(10), "{condition}");
+        assert_eq!(
+            only_service(&limited(condition)).max_connections_per_source,
+            Some(10),
+            "{condition}"
+        );
     }
     for condition in [
         "{ src_conn_rate ge 10 }",
@@ -498,17 +709,33 @@ fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules
         "{ src_conn_cur lt 10 }",
         "{ src_conn_cur ge 0 }",
     ] {
-        assert_eq!(remarks(&limited(condition), Severity::Decide).len(), 1, "{condition}");
+        assert_eq!(
+            remarks(&limited(condition), Severity::Decide).len(),
+            1,
+            "{condition}"
+        );
     }
 }
 
 #[test]
 fn the_limit_per_client_includes_the_new_connection_once_that_is_tracked() {
     for (rules, limit) in [
-        ("connection track-sc0 src; connection reject if { src_conn_cur ge 3 }", 2),
-        ("connection reject if { src_conn_cur ge 3 }; connection track-sc0 src", 3),
-        ("content track-sc0 src; connection reject if { src_conn_cur ge 3 }", 3),
-        ("connection track-sc1 src; connection reject if { sc_conn_cur(1) gt 3 }", 3),
+        (
+            "connection track-sc0 src; connection reject if { src_conn_cur ge 3 }",
+            2,
+        ),
+        (
+            "connection reject if { src_conn_cur ge 3 }; connection track-sc0 src",
+            3,
+        ),
+        (
+            "content track-sc0 src; connection reject if { src_conn_cur ge 3 }",
+            3,
+        ),
+        (
+            "connection track-sc1 src; connection reject if { sc_conn_cur(1) gt 3 }",
+            3,
+        ),
         (
             "connection track-sc0 src; connection reject if { sc0_conn_cur gt 3 }; connection reject if { sc0_conn_cur gt 9 }",
             3,
@@ -518,7 +745,11 @@ fn the_limit_per_client_includes_the_new_connection_once_that_is_tracked() {
         let imported = listen(&format!(
             " stick-table type ip size 1k store gpc0,conn_cur\n tcp-request {rules}\n server a 10.0.0.3:80"
         ));
-        assert_eq!(only_service(&imported).max_connections_per_source, Some(limit), "{rules}");
+        assert_eq!(
+            only_service(&imported).max_connections_per_source,
+            Some(limit),
+            "{rules}"
+        );
         assert!(imported.is_complete(), "{rules}: {:?}", imported.report);
     }
 }
@@ -531,15 +762,24 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
             " acl in src 10.0.0.0/8\n acl in src ::1\n tcp-request {rules}\n server a 10.0.0.3:80"
         ))
     };
-    let text =
-        |networks: Vec<config::IpNet>| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    let text = |networks: Vec<config::IpNet>| {
+        networks
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     for rules in [
         "connection reject if !in",
         "content reject unless in",
         "session reject if ! { src 10.0.0.0/8 ::1 }",
         "connection accept if in; connection reject",
     ] {
-        assert_eq!(text(only_service(&with(rules)).allow), "10.0.0.0/8 ::1/128", "{rules}");
+        assert_eq!(
+            text(only_service(&with(rules)).allow),
+            "10.0.0.0/8 ::1/128",
+            "{rules}"
+        );
     }
     for (rules, allow, deny) in [
         (
@@ -557,11 +797,31 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
             "",
             "192.0.2.1/32 192.0.2.2/32",
         ),
-        ("connection reject if { src ::ffff:127.0.0.1 }", "", "::ffff:127.0.0.1/128 127.0.0.1/32"),
-        ("connection reject if { src ::ffff:10.0.0.0/104 }", "", "::ffff:10.0.0.0/104 10.0.0.0/8"),
-        ("connection reject unless { src ::/0 }", "::/0 0.0.0.0/0", ""),
-        ("connection reject unless { src 2001:db8::/32 }", "2001:db8::/32", ""),
-        ("connection reject if { src 0.0.0.0/0 }\n bind ::1:80", "", "0.0.0.0/0 ::/96 2002::/16"),
+        (
+            "connection reject if { src ::ffff:127.0.0.1 }",
+            "",
+            "::ffff:127.0.0.1/128 127.0.0.1/32",
+        ),
+        (
+            "connection reject if { src ::ffff:10.0.0.0/104 }",
+            "",
+            "::ffff:10.0.0.0/104 10.0.0.0/8",
+        ),
+        (
+            "connection reject unless { src ::/0 }",
+            "::/0 0.0.0.0/0",
+            "",
+        ),
+        (
+            "connection reject unless { src 2001:db8::/32 }",
+            "2001:db8::/32",
+            "",
+        ),
+        (
+            "connection reject if { src 0.0.0.0/0 }\n bind ::1:80",
+            "",
+            "0.0.0.0/0 ::/96 2002::/16",
+        ),
         (
             "connection reject unless { src 192.0.2.0/24 }\n bind ::1:80",
             "192.0.2.0/24 ::c000:200/120 2002:c000:200::/40",
@@ -569,7 +829,11 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
         ),
     ] {
         let service = only_service(&with(rules));
-        assert_eq!([text(service.allow), text(service.deny)], [allow, deny], "{rules}");
+        assert_eq!(
+            [text(service.allow), text(service.deny)],
+            [allow, deny],
+            "{rules}"
+        );
     }
     assert_eq!(
         text(only_service(&with("connection expect-proxy layer4 if in")).accept_proxy),
@@ -590,10 +854,22 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
 #[test]
 fn virtual_routes_become_routes_and_each_difference_is_reported() {
     for (line, expected, is_same) in [
-        ("default via 203.0.113.9 dev eth1", "default via 203.0.113.9", true),
-        ("src 203.0.113.10 to 10.1.2.3/16 gw 10.0.0.254 dev eth0", "10.1.0.0/16 via 10.0.0.254", true),
+        (
+            "default via 203.0.113.9 dev eth1",
+            "default via 203.0.113.9",
+            true,
+        ),
+        (
+            "src 203.0.113.10 to 10.1.2.3/16 gw 10.0.0.254 dev eth0",
+            "10.1.0.0/16 via 10.0.0.254",
+            true,
+        ),
         ("default6 via fe80::1 dev eth1", "default via fe80::1", true),
-        ("10.1.0.0/16 via 10.0.0.254", "10.1.0.0/16 via 10.0.0.254", false),
+        (
+            "10.1.0.0/16 via 10.0.0.254",
+            "10.1.0.0/16 via 10.0.0.254",
+            false,
+        ),
         ("10.1.0.0/16 dev eth0", "", false),
         ("default via 203.0.113.9 table 7", "", false),
         ("default via 203.0.113.9 or 203.0.113.11", "", false),
@@ -604,9 +880,19 @@ fn virtual_routes_become_routes_and_each_difference_is_reported() {
              virtual_ipaddress {{\n 203.0.113.10/29\n 2001:db8::10/64\n }}\n}}\n"
         );
         let imported = import_texts(&text, "").expect("the file has a VIP");
-        let routes: String = config(&imported).vips[0].routes.iter().map(ToString::to_string).collect();
-        let is_reported = remarks(&imported, Severity::LeftOut).iter().any(|text| text.contains("route "));
-        assert_eq!((routes.as_str(), !is_reported), (expected, is_same), "{line}");
+        let routes: String = config(&imported).vips[0]
+            .routes
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let is_reported = remarks(&imported, Severity::LeftOut)
+            .iter()
+            .any(|text| text.contains("route "));
+        assert_eq!(
+            (routes.as_str(), !is_reported),
+            (expected, is_same),
+            "{line}"
+        );
     }
 }
 
@@ -620,8 +906,9 @@ fn on_marked_up_closes_the_backups_connections_and_a_wider_effect_is_reported() 
     ] {
         let imported = listen(&format!("{servers}{more}"));
         assert!(only_service(&imported).close_when_backend_returns);
-        let is_reported =
-            remarks(&imported, Severity::LeftOut).iter().any(|text| text.contains("on-marked-up"));
+        let is_reported = remarks(&imported, Severity::LeftOut)
+            .iter()
+            .any(|text| text.contains("on-marked-up"));
         assert_eq!(!is_reported, is_same, "{more}");
     }
 }
@@ -629,15 +916,25 @@ fn on_marked_up_closes_the_backups_connections_and_a_wider_effect_is_reported() 
 #[test]
 fn a_long_range_of_ports_stays_one_service() {
     let imported = listen(" bind *:2000-2999\n server a 10.0.0.3 check port 21");
-    assert!(imported.toml.contains("\"0.0.0.0:2000-2999\"]\nkeep_port = true"), "{}", imported.toml);
+    assert!(
+        imported
+            .toml
+            .contains("\"0.0.0.0:2000-2999\"]\nkeep_port = true"),
+        "{}",
+        imported.toml
+    );
     assert_eq!(only_service(&imported).listen.len(), 1001);
 }
 
 #[test]
 fn default_server_applies_to_the_servers_below_it() {
-    let service =
-        only_service(&listen(" server a 10.0.0.3:80\n default-server backup\n server b 10.0.0.4:80"));
-    assert_eq!([service.backends[0].backup, service.backends[1].backup], [false, true]);
+    let service = only_service(&listen(
+        " server a 10.0.0.3:80\n default-server backup\n server b 10.0.0.4:80",
+    ));
+    assert_eq!(
+        [service.backends[0].backup, service.backends[1].backup],
+        [false, true]
+    );
 }
 
 const UDP_SERVER: &str = "virtual_server 10.0.0.9 53 {\n protocol UDP\n persistence_timeout 9\n real_server 10.0.0.3 53 {\n UDP_CHECK {\n payload 01 02\n require_reply\n }\n }\n}\n";
@@ -651,24 +948,49 @@ fn a_virtual_server_for_udp_shares_its_port_with_one_for_tcp() {
         (services[1].transport, services[1].balance),
         (config::Transport::Udp, config::Balance::Source)
     );
-    assert!(matches!(&services[1].backends[0].check.kind, HealthCheckKind::Udp(steps) if steps.len() == 2));
+    assert!(
+        matches!(&services[1].backends[0].check.kind, HealthCheckKind::Udp(steps) if steps.len() == 2)
+    );
 }
 
 #[test]
 fn dispatch_and_server_template_are_backends() {
-    assert_eq!(only_service(&listen(" dispatch 10.0.0.3:80")).backends.len(), 1);
-    let service = only_service(&listen(" server-template web 1-3 web.example.net:80 check weight 7"));
-    assert_eq!((&*service.backends[0].name, service.backends[0].weight), ("web", 7));
-    let service = only_service(&listen(" server-template db 3 _db._tcp.example.net resolvers dns check"));
-    assert_eq!(service.backends[0].address, Endpoint::Service("_db._tcp.example.net".into()));
+    assert_eq!(
+        only_service(&listen(" dispatch 10.0.0.3:80"))
+            .backends
+            .len(),
+        1
+    );
+    let service = only_service(&listen(
+        " server-template web 1-3 web.example.net:80 check weight 7",
+    ));
+    assert_eq!(
+        (&*service.backends[0].name, service.backends[0].weight),
+        ("web", 7)
+    );
+    let service = only_service(&listen(
+        " server-template db 3 _db._tcp.example.net resolvers dns check",
+    ));
+    assert_eq!(
+        service.backends[0].address,
+        Endpoint::Service("_db._tcp.example.net".into())
+    );
 }
 
 #[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
-    for (balance, expected) in [("", "10.0.0.3:80"), (" balance roundrobin\n", "10.0.0.4:80")] {
-        let service =
-            only_service(&listen(&format!("{balance} dispatch 10.0.0.3:80\n server a 10.0.0.4:80")));
-        let addresses: Vec<_> = service.backends.iter().map(|backend| backend.address.to_string()).collect();
+    for (balance, expected) in [
+        ("", "10.0.0.3:80"),
+        (" balance roundrobin\n", "10.0.0.4:80"),
+    ] {
+        let service = only_service(&listen(&format!(
+            "{balance} dispatch 10.0.0.3:80\n server a 10.0.0.4:80"
+        )));
+        let addresses: Vec<_> = service
+            .backends
+            .iter()
+            .map(|backend| backend.address.to_string())
+            .collect();
         assert_eq!(addresses, [expected], "{balance}");
     }
 }
@@ -683,42 +1005,89 @@ fn a_backend_that_is_chosen_by_a_condition_becomes_a_disabled_service() {
         "note: haproxy.cfg:10: backend unused: not needed, because no frontend uses it",
     );
     // Without a condition, `use_backend` has precedence over `default_backend`.
-    let imported = import_texts("", &text.replace(" if { req.ssl_sni a }", "").replace("use_backend b", ""));
-    assert_eq!(only_service(&imported.expect("the file has a service")).backends[0].name, "a");
+    let imported = import_texts(
+        "",
+        &text
+            .replace(" if { req.ssl_sni a }", "")
+            .replace("use_backend b", ""),
+    );
+    assert_eq!(
+        only_service(&imported.expect("the file has a service")).backends[0].name,
+        "a"
+    );
 }
 
 #[test]
 fn timeouts_have_the_meaning_that_they_have_in_haproxy() {
     let service = |timeouts: &str, server: &str| {
-        let text = format!("listen web\n bind *:80\n{timeouts} server s 10.0.0.3:80 check {server}\n");
+        let text =
+            format!("listen web\n bind *:80\n{timeouts} server s 10.0.0.3:80 check {server}\n");
         only_service(&import_texts("", &text).expect("the file has a service"))
     };
     let seconds = |text: &str, server: &str| {
         let service = service(text, server);
         let timeout = service.timeout;
-        [timeout.connect, timeout.client, timeout.server, service.backends[0].check.timeout]
-            .map(|timeout| timeout.as_secs())
+        [
+            timeout.connect,
+            timeout.client,
+            timeout.server,
+            service.backends[0].check.timeout,
+        ]
+        .map(|timeout| timeout.as_secs())
     };
     let never = chinthe_config::options::NEVER.as_secs();
     assert_eq!(seconds("", ""), [5, never, never, 2]);
-    assert_eq!(seconds(" contimeout 4000\n clitimeout 60000\n srvtimeout 70000\n", ""), [4, 60, 70, 2]);
-    assert_eq!(seconds(" timeout client 1m\n timeout server 0\n", ""), [5, 60, never, 2]);
+    assert_eq!(
+        seconds(
+            " contimeout 4000\n clitimeout 60000\n srvtimeout 70000\n",
+            ""
+        ),
+        [4, 60, 70, 2]
+    );
+    assert_eq!(
+        seconds(" timeout client 1m\n timeout server 0\n", ""),
+        [5, 60, never, 2]
+    );
     // `timeout check` concerns the answer, not the connection.
-    assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", "inter 20s"), [3, never, never, 3]);
-    assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", ""), [3, never, never, 2]);
-    assert_eq!(seconds(" timeout connect 3s\n", "inter 20s"), [3, never, never, 20]);
+    assert_eq!(
+        seconds(" timeout connect 3s\n timeout check 10s\n", "inter 20s"),
+        [3, never, never, 3]
+    );
+    assert_eq!(
+        seconds(" timeout connect 3s\n timeout check 10s\n", ""),
+        [3, never, never, 2]
+    );
+    assert_eq!(
+        seconds(" timeout connect 3s\n", "inter 20s"),
+        [3, never, never, 20]
+    );
     for (timeouts, server, expected) in [
-        (" timeout connect 3s\n timeout check 10s\n", "inter 20s", (Some(3), 10)),
-        (" timeout connect 3s\n timeout check 10s\n", "", (Some(2), 10)),
+        (
+            " timeout connect 3s\n timeout check 10s\n",
+            "inter 20s",
+            (Some(3), 10),
+        ),
+        (
+            " timeout connect 3s\n timeout check 10s\n",
+            "",
+            (Some(2), 10),
+        ),
         (" timeout check 1s\n", "inter 20s", (Some(20), 1)),
         (" timeout connect 3s\n", "inter 20s", (None, 20)),
     ] {
         let check = &service(&format!(" option httpchk\n{timeouts}"), server).backends[0].check;
         let connect = check.connect_timeout.map(|timeout| timeout.as_secs());
-        assert_eq!((connect, check.timeout.as_secs()), expected, "{timeouts} {server}");
+        assert_eq!(
+            (connect, check.timeout.as_secs()),
+            expected,
+            "{timeouts} {server}"
+        );
     }
     assert_eq!(
-        seconds(" timeout client 5s\n timeout server 6s\n timeout tunnel 1h\n", ""),
+        seconds(
+            " timeout client 5s\n timeout server 6s\n timeout tunnel 1h\n",
+            ""
+        ),
         [5, 3600, 3600, 2]
     );
 }
@@ -728,16 +1097,35 @@ fn sections_inherit_from_the_latest_defaults_or_from_named_ones() {
     let text = "defaults slow\n timeout server 1h\n timeout client 2m\n timeout connect 1500\n option httpchk\ndefaults\n timeout connect 3s\n timeout client 50s\n default-server inter 5s fall 4 rise 1\nlisten one\n bind :::80 v6only\n bind *:81,10.0.0.1:82\n server a 10.0.0.3:80 check weight 7\n server a web.example.net:80 check\nlisten two from slow\n bind :90\n option tcp-check\n server b ipv4@10.0.0.3 check\n";
     let imported = import_texts("", text).expect("the file has two services");
     let config = config(&imported);
-    let [one, two] = &config.services[..] else { panic!("expected two services: {}", imported.toml) };
-    assert_eq!((one.timeout.connect.as_secs(), one.timeout.client.as_secs()), (3, 50));
+    let [one, two] = &config.services[..] else {
+        panic!("expected two services: {}", imported.toml)
+    };
     assert_eq!(
-        (one.backends[0].check.interval.as_secs(), one.backends[0].check.fall, one.backends[0].check.rise),
+        (one.timeout.connect.as_secs(), one.timeout.client.as_secs()),
+        (3, 50)
+    );
+    assert_eq!(
+        (
+            one.backends[0].check.interval.as_secs(),
+            one.backends[0].check.fall,
+            one.backends[0].check.rise
+        ),
         (5, 4, 1)
     );
     assert_eq!((&*one.backends[1].name, one.listen.len()), ("a-2", 3));
-    assert_eq!((two.timeout.connect.as_millis(), two.timeout.server.as_secs()), (1500, 3600));
     assert_eq!(
-        (two.backends[0].check.interval.as_secs(), two.backends[0].check.fall, two.backends[0].check.rise),
+        (
+            two.timeout.connect.as_millis(),
+            two.timeout.server.as_secs()
+        ),
+        (1500, 3600)
+    );
+    assert_eq!(
+        (
+            two.backends[0].check.interval.as_secs(),
+            two.backends[0].check.fall,
+            two.backends[0].check.rise
+        ),
         (2, 3, 2)
     );
 }
@@ -868,7 +1256,10 @@ listen old
  server s 10.0.0.3:81
 ";
     let keepalived = files(&[("keepalived-n1.conf", &format!("{keepalived}{UDP_SERVER}"))]);
-    let host = Host { file: |_| Some(HostFile::default()), .."this-host".into() };
+    let host = Host {
+        file: |_| Some(HostFile::default()),
+        .."this-host".into()
+    };
     let imported = chinthe_import::import(&keepalived, &files(&[("haproxy.cfg", haproxy)]), host)
         .expect("the files make a configuration");
     let mut found = Vec::new();
@@ -878,7 +1269,10 @@ listen old
     add_paths(toml.get_ref(), "", &mut found);
     for setting in SETTINGS {
         let is_excepted = ONLY_IN_CHINTHE.iter().any(|path| {
-            setting.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+            setting
+                .path
+                .strip_prefix(path)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         });
         let is_found = found.iter().any(|path| path == setting.path);
         assert!(
@@ -894,16 +1288,33 @@ listen old
 fn a_check_that_asks_for_a_role_gets_tests_role() {
     for (lines, port, expected) in [
         ("option httpchk GET /primary", 8008, true),
-        ("option httpchk OPTIONS /replica?lag=1MB\n http-check expect status 200", 8009, true),
+        (
+            "option httpchk OPTIONS /replica?lag=1MB\n http-check expect status 200",
+            8009,
+            true,
+        ),
         ("option httpchk\n http-check expect status 200", 8008, true),
-        ("option httpchk\n http-check send meth GET uri /master", 8008, true),
-        ("option tcp-check\n tcp-check send info\\r\\n\n tcp-check expect string role:master", 6379, true),
+        (
+            "option httpchk\n http-check send meth GET uri /master",
+            8008,
+            true,
+        ),
+        (
+            "option tcp-check\n tcp-check send info\\r\\n\n tcp-check expect string role:master",
+            6379,
+            true,
+        ),
         ("option httpchk GET /health", 8008, false),
         ("option httpchk", 80, false),
     ] {
-        let text = format!("listen db\n bind *:5000\n {lines}\n server s 10.0.0.3:5432 check port {port}\n");
+        let text = format!(
+            "listen db\n bind *:5000\n {lines}\n server s 10.0.0.3:5432 check port {port}\n"
+        );
         let config = config(&import_texts("", &text).expect("the file has a service"));
-        assert_eq!(config.services[0].backends[0].check.tests_role, expected, "{lines}");
+        assert_eq!(
+            config.services[0].backends[0].check.tests_role, expected,
+            "{lines}"
+        );
     }
 }
 
@@ -922,13 +1333,29 @@ fn addresses_belong_to_the_interface_that_they_name() {
     let text = "vrrp_instance v {\n virtual_ipaddress {\n 10.0.0.9 dev eth1\n 10.0.0.8 dev eth1 label eth1:1\n 10.1.0.9\n }\n interface eth0\n}\n";
     let imported = import_texts(text, "").expect("the file has VIPs");
     let vips = config(&imported).vips;
-    let on = |index: usize| (vips[index].interface.on("n1").cloned(), vips[index].addresses.len());
-    assert_eq!((on(0), on(1)), ((Some("eth1".into()), 2), (Some("eth0".into()), 1)));
+    let on = |index: usize| {
+        (
+            vips[index].interface.on("n1").cloned(),
+            vips[index].addresses.len(),
+        )
+    };
+    assert_eq!(
+        (on(0), on(1)),
+        ((Some("eth1".into()), 2), (Some("eth0".into()), 1))
+    );
     // keepalived's default interface is eth0.
     let other = text.replace("interface eth0", "");
-    assert_eq!(import_texts(&other, "").expect("it has VIPs").toml, imported.toml);
+    assert_eq!(
+        import_texts(&other, "").expect("it has VIPs").toml,
+        imported.toml
+    );
     let other = format!("global_defs {{\n default_interface eth1\n}}\n{other}");
-    assert_eq!(config(&import_texts(&other, "").expect("it has a VIP")).vips.len(), 1);
+    assert_eq!(
+        config(&import_texts(&other, "").expect("it has a VIP"))
+            .vips
+            .len(),
+        1
+    );
 }
 
 #[test]
@@ -943,37 +1370,52 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
         .iter()
         .map(|track| {
             let index = config.position(track.what).expect("a check");
-            format!("{:?} {} {}", config.checks[index].kind, track.weight, track.reverse)
+            format!(
+                "{:?} {} {}",
+                config.checks[index].kind, track.weight, track.reverse
+            )
         })
         .collect();
     assert_eq!(
         tracks,
-        [r#"Interface("eth9") -20 false"#, r#"Process("nginx") 5 false"#, r#"File("/run/pause") 0 false"#]
+        [
+            r#"Interface("eth9") -20 false"#,
+            r#"Process("nginx") 5 false"#,
+            r#"File("/run/pause") 0 false"#
+        ]
     );
 }
 
 #[test]
 fn notify_keeps_its_arguments_but_not_its_user_and_each_command_names_the_way_to_root() {
-    let lines =
-        " notify /bin/all root\n notify_master \"/bin/one 'a b' c\"\n notify_backup \"systemctl stop x\"\n";
+    let lines = " notify /bin/all root\n notify_master \"/bin/one 'a b' c\"\n notify_backup \"systemctl stop x\"\n";
     let imported = import_texts(&format!("{INSTANCE}{lines}}}\n"), "").expect("the file has a VIP");
     let notify = &config(&imported).vips[0].notify;
     assert_eq!(notify.always, ["/bin/all"]);
     assert_eq!(notify.master, ["/bin/one", "a b", "c"]);
     assert_eq!(notify.backup, ["systemctl", "stop", "x"]);
     let decisions = remarks(&imported, Severity::Decide);
-    assert_eq!(decisions.iter().filter(|line| line.contains("chinthe-notify@.service")).count(), 3);
+    assert_eq!(
+        decisions
+            .iter()
+            .filter(|line| line.contains("chinthe-notify@.service"))
+            .count(),
+        3
+    );
 }
 
 #[test]
 fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
     let group = "vrrp_sync_group G {\n group {\n VI_1\n VI_2\n }\n track_interface { eth9 }\n notify_master /bin/up\n}\n";
     let second = "vrrp_instance VI_2 {\n priority 150\n virtual_ipaddress {\n 10.1.0.9 dev eth1\n 10.2.0.9 dev eth2\n }\n}\n";
-    let imported = import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
+    let imported =
+        import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
     assert_eq!(remarks(&imported, Severity::LeftOut), [""; 0]);
     let vips = config(&imported).vips;
-    let found: Vec<_> =
-        vips.iter().map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len())).collect();
+    let found: Vec<_> = vips
+        .iter()
+        .map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len()))
+        .collect();
     assert_eq!(found, [("VI_1", 1, 1), ("VI_1", 1, 0), ("VI_1", 1, 0)]);
 }
 
@@ -987,9 +1429,18 @@ fn a_virtual_server_becomes_a_service() {
     );
     assert_eq!((service.backends.len(), service.backends[0].weight), (2, 3));
     let check = &service.backends[0].check;
-    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (6, 3, 3, 1));
+    assert_eq!(
+        (
+            check.interval.as_secs(),
+            check.timeout.as_secs(),
+            check.fall,
+            check.rise
+        ),
+        (6, 3, 3, 1)
+    );
     for line in ["protocol SCTP", "real_server web 80"] {
-        let imported = import_texts(&text.replace("protocol TCP", line), "").expect("the file has a service");
+        let imported =
+            import_texts(&text.replace("protocol TCP", line), "").expect("the file has a service");
         assert_eq!(config(&imported).disabled_services.len(), 1, "{line}");
     }
 }
@@ -1021,7 +1472,11 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
         ),
     ] {
         let service = only_service(&import(check));
-        assert_eq!(service.backends[0].check, check_of(&format!("interval = '6s', {expected}")), "{check}");
+        assert_eq!(
+            service.backends[0].check,
+            check_of(&format!("interval = '6s', {expected}")),
+            "{check}"
+        );
     }
     for check in [
         "HTTP_GET {\n url {\n path /\n digest 9b3a\n}\n}",
@@ -1037,7 +1492,8 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
 
 #[test]
 fn a_service_that_is_down_everywhere_never_takes_the_vip_from_the_last_node() {
-    // In keepalived, the script has no weight: without a running haproxy, the node releases the address.
+    // In keepalived, the script has no weight: without a running haproxy, the node releases the
+    // address.
     let haproxy = "listen a\n bind *:80\n server s 10.0.0.3:80 check\nlisten b\n bind *:81\n server s 10.0.0.3:81 check\n";
     let keepalived = format!(
         "vrrp_script c {{\n script 'killall -0 haproxy'\n}}\n{INSTANCE} track_script {{\n c\n }}\n}}\n"
@@ -1045,24 +1501,51 @@ fn a_service_that_is_down_everywhere_never_takes_the_vip_from_the_last_node() {
     let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and services");
     let vip = &config(&imported).vips[0];
     // More than the distance to a node with the default priority 100.
-    assert_eq!(vip.track.iter().map(|track| track.weight).collect::<Vec<_>>(), [-51, -51]);
+    assert_eq!(
+        vip.track
+            .iter()
+            .map(|track| track.weight)
+            .collect::<Vec<_>>(),
+        [-51, -51]
+    );
 
-    // No check waits for the haproxy process, which chinthe replaces as soon as the service is enabled.
-    let imported = import_texts(&keepalived, &haproxy.replace(" check", " check send-proxy-v2-ssl"));
+    // No check waits for the haproxy process, which chinthe replaces as soon as the service is
+    // enabled.
+    let imported = import_texts(
+        &keepalived,
+        &haproxy.replace(" check", " check send-proxy-v2-ssl"),
+    );
     let imported = imported.expect("the files have a VIP and services");
-    assert_eq!((config(&imported).services.len(), config(&imported).checks.len()), (0, 0));
-    assert!(imported.toml.contains("track = [{ service = \"a\", weight = -51 }"), "{}", imported.toml);
+    assert_eq!(
+        (
+            config(&imported).services.len(),
+            config(&imported).checks.len()
+        ),
+        (0, 0)
+    );
+    assert!(
+        imported
+            .toml
+            .contains("track = [{ service = \"a\", weight = -51 }"),
+        "{}",
+        imported.toml
+    );
 }
 
 #[test]
 fn interface_and_nopreempt_are_kept_per_node() {
-    let other = HA2.replace("eth1", "ens3").replace("state backup", "nopreempt");
+    let other = HA2
+        .replace("eth1", "ens3")
+        .replace("state backup", "nopreempt");
     let nodes = files(&[("ha1.conf", HA1), ("ha2.conf", &other)]);
     let imported = import(&nodes, &[]).expect("the files have a VIP");
     let vip = &config(&imported).vips[0];
     assert_eq!(vip.interface.on("ha1").map(String::as_str), Some("eth1"));
     assert_eq!(vip.interface.on("ha2").map(String::as_str), Some("ens3"));
-    assert_eq!((vip.preempt.on("ha1"), vip.preempt.on("ha2")), (Some(&true), Some(&false)));
+    assert_eq!(
+        (vip.preempt.on("ha1"), vip.preempt.on("ha2")),
+        (Some(&true), Some(&false))
+    );
 }
 
 #[test]
@@ -1081,19 +1564,25 @@ fn weights_that_would_exceed_the_highest_priority_become_negative() {
         "vrrp_script c {{\n script 'pidof haproxy'\n weight 60\n}}\n{INSTANCE} track_script {{\n c\n }}\n}}\n"
     );
     let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and services");
-    let weights: Vec<i16> = config(&imported).vips[0].track.iter().map(|track| track.weight).collect();
+    let weights: Vec<i16> = config(&imported).vips[0]
+        .track
+        .iter()
+        .map(|track| track.weight)
+        .collect();
     assert_eq!(weights, [-60, -60]);
 }
 
 #[test]
 fn files_without_vip_and_service_are_an_error_with_a_report() {
-    let error =
-        import_texts("vrrp_instance x {\n}\n", "global\n daemon\n").expect_err("there is nothing to import");
+    let error = import_texts("vrrp_instance x {\n}\n", "global\n daemon\n")
+        .expect_err("there is nothing to import");
     assert!(error.to_string().starts_with("nothing to import"));
     assert_eq!(error.report.len(), 2);
     assert!(import(&[], &[]).is_err_and(|error| error.to_string() == "no file to import"));
     let large = "#".repeat(config::LARGEST_FILE + 1);
-    assert!(import_texts(&large, "").is_err_and(|error| error.to_string().contains("is too large")));
+    assert!(
+        import_texts(&large, "").is_err_and(|error| error.to_string().contains("is too large"))
+    );
 }
 
 #[test]
@@ -1107,7 +1596,10 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("maxconn 5 6", "maxconn 5 6"),
         ("timeout check 1s 2s", "1s 2s"),
         ("mode health", "mode health"),
-        ("use_backend other unless TRUE\n SERVER\nbackend other", "unless TRUE"),
+        (
+            "use_backend other unless TRUE\n SERVER\nbackend other",
+            "unless TRUE",
+        ),
         ("bind *:81 maxconn 5", "`maxconn` of `bind *:81`"),
         ("maxconn 5\n bind *:81\n server t 10.0.0.4", "`maxconn`"),
         (
@@ -1117,20 +1609,44 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server maxconn 5 minconn 1", "minconn"),
         ("default-server no-such-thing", "no-such-thing"),
         ("default-server check-ssl ca-file /ca.pem", "`verify`"),
-        ("default-server check-ssl verify none ssl-max-ver TLSv1.1", "ssl-max-ver"),
-        ("default-server check-ssl verify none crt client.pem", "`crt`"),
-        ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
+        (
+            "default-server check-ssl verify none ssl-max-ver TLSv1.1",
+            "ssl-max-ver",
+        ),
+        (
+            "default-server check-ssl verify none crt client.pem",
+            "`crt`",
+        ),
+        (
+            "balance source\n default-server weight 10 agent-check agent-port 81",
+            "`75%`",
+        ),
         ("default-server observe layer4", "observe"),
         ("option httpchk\n http-check send hdr TE gzip", "hdr TE"),
-        ("option httpchk\n http-check send hdr Connection close,x", "hdr Connection"),
-        ("option httpchk\n http-check expect hdr name Connection", "expect hdr"),
-        ("option httpchk\n http-send-name-header a", "http-send-name-header"),
-        ("option httpchk\n option h1-case-adjust-bogus-server", "h1-case-adjust"),
+        (
+            "option httpchk\n http-check send hdr Connection close,x",
+            "hdr Connection",
+        ),
+        (
+            "option httpchk\n http-check expect hdr name Connection",
+            "expect hdr",
+        ),
+        (
+            "option httpchk\n http-send-name-header a",
+            "http-send-name-header",
+        ),
+        (
+            "option httpchk\n option h1-case-adjust-bogus-server",
+            "h1-case-adjust",
+        ),
         (
             "SERVER check-ssl verify none\nglobal\n ssl-default-server-ciphers a\nbackend unused",
             "ssl-default-server",
         ),
-        ("option tcp-check\n tcp-check expect rstring a\\vb", "rstring"),
+        (
+            "option tcp-check\n tcp-check expect rstring a\\vb",
+            "rstring",
+        ),
         (
             "SERVER\nbackend unused\n.if 0\nlisten second\n bind *:81\n SERVER\nbackend last\n.endif",
             "`.if 0`",
@@ -1140,9 +1656,18 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             "SERVER healthcheck h\nhealthcheck h\n type httpchk\n http-check send-state\nbackend unused",
             "send-state",
         ),
-        ("option tcp-check\n tcp-check send-lf %[srv_name,upper]", "send-lf"),
-        ("option tcp-check\n tcp-check send-lf %[var(proc.a)]", "send-lf"),
-        ("option tcp-check\n tcp-check set-var(check.a,ifnotset) str(a)", "set-var"),
+        (
+            "option tcp-check\n tcp-check send-lf %[srv_name,upper]",
+            "send-lf",
+        ),
+        (
+            "option tcp-check\n tcp-check send-lf %[var(proc.a)]",
+            "send-lf",
+        ),
+        (
+            "option tcp-check\n tcp-check set-var(check.a,ifnotset) str(a)",
+            "set-var",
+        ),
         (
             "option tcp-check\n tcp-check send-lf %[srv_name]\n server-template t 2 a.example:80 check",
             "send-lf",
@@ -1150,12 +1675,18 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server init-addr libc,10.0.0.9", "init-addr"),
         ("default-server interface eth1", "interface"),
         ("server t 0.0.0.0:80", "0.0.0.0:80"),
-        ("server t 10.0.0.4:80 check on-marked-down shutdown-sessions", "on-marked-down"),
+        (
+            "server t 10.0.0.4:80 check on-marked-down shutdown-sessions",
+            "on-marked-down",
+        ),
         (
             "server t db.example:80 resolvers r\nresolvers r\n nameserver a 10.0.0.2:8600\nbackend unused",
             "resolvers r",
         ),
-        ("tcp-request connection reject if { src_conn_cur ge 10 }", "track-sc"),
+        (
+            "tcp-request connection reject if { src_conn_cur ge 10 }",
+            "track-sc",
+        ),
         (
             "stick-table type ip size 1k store conn_cur\n tcp-request connection reject if { sc0_conn_cur ge 3 }\n tcp-request connection track-sc0 src",
             "fills this counter",
@@ -1168,28 +1699,56 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             "stick-table type ip size 1k store conn_rate(3s)\n tcp-request connection reject if { src_conn_cur ge 2 }\n tcp-request connection track-sc0 src",
             "store conn_cur",
         ),
-        ("log 10.0.0.8 local0\n log 10.0.0.9 local0", "one log server"),
-        ("SERVER\nlog-forward relay\n dgram-bind *:514\n log 10.0.0.8 local0\nbackend unused", "log-forward"),
+        (
+            "log 10.0.0.8 local0\n log 10.0.0.9 local0",
+            "one log server",
+        ),
+        (
+            "SERVER\nlog-forward relay\n dgram-bind *:514\n log 10.0.0.8 local0\nbackend unused",
+            "log-forward",
+        ),
         ("log 10.0.0.8 sample 1:10 local0", "sample"),
         ("log tcp@10.0.0.8:514 local0", "UDP"),
         ("log 10.0.0.8 local0\n log-format %ci", "log-format"),
-        ("option tcp-check\n tcp-check connect via-socks4", "via-socks4"),
+        (
+            "option tcp-check\n tcp-check connect via-socks4",
+            "via-socks4",
+        ),
         ("option tcp-check\n tcp-check send a b", "send a b"),
         ("option tcp-check\n tcp-check send-lf %ci", "send-lf"),
-        ("option tcp-check\n tcp-check expect string a b", "string a b"),
-        ("option tcp-check\n tcp-check expect ok-status L7OKC string a", "L7OKC"),
-        ("option httpchk\n default-server check-proto h2", "check-proto"),
-        ("option httpchk\n SERVER\nglobal\n tune.http.maxhdr 200\nbackend unused", "maxhdr"),
-        ("option httpchk\n http-check connect ssl alpn h2\n default-server verify none", "HTTP/1"),
+        (
+            "option tcp-check\n tcp-check expect string a b",
+            "string a b",
+        ),
+        (
+            "option tcp-check\n tcp-check expect ok-status L7OKC string a",
+            "L7OKC",
+        ),
+        (
+            "option httpchk\n default-server check-proto h2",
+            "check-proto",
+        ),
+        (
+            "option httpchk\n SERVER\nglobal\n tune.http.maxhdr 200\nbackend unused",
+            "maxhdr",
+        ),
+        (
+            "option httpchk\n http-check connect ssl alpn h2\n default-server verify none",
+            "HTTP/1",
+        ),
         (
             "SERVER\ndefaults\n option httpchk\nlisten second\n bind *:81\n http-check expect status 200",
             "sends no request",
         ),
     ] {
         let imported = listen(&format!(" {}\n {server}", lines.replace("SERVER", server)));
-        let reported =
-            [Severity::LeftOut, Severity::Decide].map(|severity| remarks(&imported, severity)).concat();
-        assert!(reported.iter().any(|line| line.contains(named)), "{lines}: {reported:#?}");
+        let reported = [Severity::LeftOut, Severity::Decide]
+            .map(|severity| remarks(&imported, severity))
+            .concat();
+        assert!(
+            reported.iter().any(|line| line.contains(named)),
+            "{lines}: {reported:#?}"
+        );
     }
 }
 
@@ -1198,8 +1757,7 @@ fn a_format_in_a_health_check_has_the_names_of_its_server() {
     let servers = "server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
     let with = |rules: &str| checks(&format!(" option tcp-check\n {rules}\n {servers}"));
     let [a, b] = ["a", "b"].map(|name| with(&format!("tcp-check send web/{name}/x%")).remove(0));
-    let rules =
-        "tcp-check set-var(check.v) str(x)\n tcp-check send-lf %[be_name]/%[srv_name]/%[var(check.v)]%%";
+    let rules = "tcp-check set-var(check.v) str(x)\n tcp-check send-lf %[be_name]/%[srv_name]/%[var(check.v)]%%";
     assert_eq!(with(rules), [a, b]);
 }
 
@@ -1212,7 +1770,11 @@ fn a_healthcheck_section_replaces_the_check_of_a_backend_for_its_servers() {
     );
     let imported = import_texts("", &text).expect("the file has a service");
     assert!(imported.is_complete(), "{:?}", imported.report);
-    let found: Vec<_> = only_service(&imported).backends.into_iter().map(|backend| backend.check).collect();
+    let found: Vec<_> = only_service(&imported)
+        .backends
+        .into_iter()
+        .map(|backend| backend.check)
+        .collect();
     let expected = [rules, "tcp-check\n tcp-check send b"]
         .map(|lines| checks(&format!(" option {lines}\n server a 10.0.0.3:80 check")).remove(0));
     assert_eq!(found, expected);
@@ -1223,24 +1785,37 @@ fn rules_that_haproxy_never_reaches_have_no_effect() {
     let imported = listen(
         " tcp-request session set-var(sess.a) src\n tcp-request session accept\n tcp-request session reject\n server s 10.0.0.3:80",
     );
-    assert!(imported.is_complete() && only_service(&imported).allow.is_empty(), "{:?}", imported.report);
+    assert!(
+        imported.is_complete() && only_service(&imported).allow.is_empty(),
+        "{:?}",
+        imported.report
+    );
     // Only rules about the content apply to the clients of another frontend.
     let imported = listen(
         " tcp-request connection expect-proxy layer4\n tcp-request session reject if { src 10.0.0.1 }\n server s 10.0.0.3:80\n\
          frontend other\n bind *:81\n default_backend web",
     );
-    let has_rules = |service: &Service| (!service.accept_proxy.is_empty(), !service.deny.is_empty());
+    let has_rules =
+        |service: &Service| (!service.accept_proxy.is_empty(), !service.deny.is_empty());
     let found: Vec<_> = config(&imported).services.iter().map(has_rules).collect();
     assert_eq!(found, [(true, true), (false, false)]);
 }
 
 #[test]
 fn a_log_server_gets_the_connections_with_every_format() {
-    for (line, expected) in
-        [("", "connections"), ("log-format %ci", "connections"), ("option httplog", "tcplog")]
-    {
-        let imported = listen(&format!(" log 10.0.0.8 local0\n {line}\n server s 10.0.0.3:80"));
-        assert!(imported.toml.contains(&format!("\nlog = \"{expected}\"")), "{line}: {}", imported.toml);
+    for (line, expected) in [
+        ("", "connections"),
+        ("log-format %ci", "connections"),
+        ("option httplog", "tcplog"),
+    ] {
+        let imported = listen(&format!(
+            " log 10.0.0.8 local0\n {line}\n server s 10.0.0.3:80"
+        ));
+        assert!(
+            imported.toml.contains(&format!("\nlog = \"{expected}\"")),
+            "{line}: {}",
+            imported.toml
+        );
     }
 }
 
@@ -1249,25 +1824,39 @@ fn an_http_check_has_the_request_line_of_haproxy() {
     for (arguments, expected) in [
         ("/ http/1.0", r"GET / http/1.0\r\n\r\n"),
         (r"/ HTTP/1.1\nHost:\ a", r"GET / HTTP/1.1\nHost: a\r\n\r\n"),
-        (r"http://a/b HTTP/1.0\r\nHost:\ c", r"GET http://c/b HTTP/1.0\r\nhost: c\r\n\r\n"),
+        (
+            r"http://a/b HTTP/1.0\r\nHost:\ c",
+            r"GET http://c/b HTTP/1.0\r\nhost: c\r\n\r\n",
+        ),
     ] {
-        let found = checks(&format!(" option httpchk GET {arguments}\n server s 10.0.0.3:80 check"));
-        let expected = check_of(&format!("type = 'http', request = \"{expected}\", strict = true"));
+        let found = checks(&format!(
+            " option httpchk GET {arguments}\n server s 10.0.0.3:80 check"
+        ));
+        let expected = check_of(&format!(
+            "type = 'http', request = \"{expected}\", strict = true"
+        ));
         assert_eq!(found[0].kind, expected.kind, "{arguments}");
     }
 }
 
 #[test]
 fn a_backslash_escapes_a_dollar_sign_only_in_double_quotes() {
-    let send =
-        |text| checks(&format!(" option tcp-check\n tcp-check send {text}\n server s 10.0.0.3:80 check"));
-    assert_eq!([send(r"a\$"), send(r#""a\$""#)], [send(r"'a\$'"), send("a$")]);
+    let send = |text| {
+        checks(&format!(
+            " option tcp-check\n tcp-check send {text}\n server s 10.0.0.3:80 check"
+        ))
+    };
+    assert_eq!(
+        [send(r"a\$"), send(r#""a\$""#)],
+        [send(r"'a\$'"), send("a$")]
+    );
 }
 
 #[test]
 fn a_default_backend_replaces_the_servers_of_its_section() {
-    let imported =
-        listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
+    let imported = listen(
+        " default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80",
+    );
     assert_eq!(only_service(&imported).backends[0].name, "new");
 }
 
@@ -1281,7 +1870,11 @@ fn a_log_server_keeps_its_facility_and_gets_only_the_levels_that_it_asks_for() {
     ] {
         let imported = listen(&format!(" {lines}\n option tcplog\n server s 10.0.0.3:80"));
         let config = config(&imported);
-        assert_eq!(config.syslog.map(|_| config.facility.0), expected, "{lines}");
+        assert_eq!(
+            config.syslog.map(|_| config.facility.0),
+            expected,
+            "{lines}"
+        );
         assert!(imported.is_complete(), "{lines}");
     }
 }
@@ -1297,12 +1890,19 @@ listen web
  tcp-check send "$WORD ${OTHER-b} \$PORT "'$PORT '$PORT
  server s "10.0.0.3:${PORT}" check
 "#;
-    let host = Host { variable: |name| (name == "PORT").then(|| "81".to_owned()), .."this-host".into() };
-    let imported =
-        chinthe_import::import(&[], &files(&[("haproxy.cfg", text)]), host).expect("it has a service");
+    let host = Host {
+        variable: |name| (name == "PORT").then(|| "81".to_owned()),
+        .."this-host".into()
+    };
+    let imported = chinthe_import::import(&[], &files(&[("haproxy.cfg", text)]), host)
+        .expect("it has a service");
     assert!(imported.is_complete(), "{:?}", imported.report);
     for expected in ["0.0.0.0:81", "10.0.0.3:81", "\"a81 b $PORT $PORT $PORT\""] {
-        assert!(imported.toml.contains(expected), "{expected}:\n{}", imported.toml);
+        assert!(
+            imported.toml.contains(expected),
+            "{expected}:\n{}",
+            imported.toml
+        );
     }
 }
 
@@ -1319,7 +1919,11 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
             }
             _ => return None,
         };
-        Some(HostFile { is_public: path != "/private", script: script.to_owned(), ..HostFile::default() })
+        Some(HostFile {
+            is_public: path != "/private",
+            script: script.to_owned(),
+            ..HostFile::default()
+        })
     };
     for (name, command, expected) in [
         ("haproxy", "/plain", None),
@@ -1337,27 +1941,53 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         let text = format!(
             "vrrp_script {name} {{\n script \"{command}\"\n}}\n{INSTANCE} track_script {{ {name} }}\n}}\n"
         );
-        let (keepalived, haproxy) = (files(&[("n1.conf", &text)]), files(&[("haproxy.cfg", HAPROXY)]));
-        let imported = chinthe_import::import(&keepalived, &haproxy, Host { file, .."n1".into() })
-            .expect("it has a VIP");
+        let (keepalived, haproxy) = (
+            files(&[("n1.conf", &text)]),
+            files(&[("haproxy.cfg", HAPROXY)]),
+        );
+        let imported = chinthe_import::import(
+            &keepalived,
+            &haproxy,
+            Host {
+                file,
+                .."n1".into()
+            },
+        )
+        .expect("it has a VIP");
         let reported = remarks(&imported, Severity::LeftOut);
-        assert_eq!(reported.len(), usize::from(expected.is_some()), "{command}: {reported:?}");
-        assert!(expected.is_none_or(|text| reported[0].contains(text)), "{command}: {reported:?}");
+        assert_eq!(
+            reported.len(),
+            usize::from(expected.is_some()),
+            "{command}: {reported:?}"
+        );
+        assert!(
+            expected.is_none_or(|text| reported[0].contains(text)),
+            "{command}: {reported:?}"
+        );
     }
 }
 
 #[test]
 fn what_keepalived_ignores_is_reported() {
     for (lines, named) in [
-        ("track_script {\n c\n}\n}\nvrrp_script c {\n script /a", "is defined below"),
+        (
+            "track_script {\n c\n}\n}\nvrrp_script c {\n script /a",
+            "is defined below",
+        ),
         ("}\nvrrp_script c {\n script /a b", "outside its quotes"),
         ("notify_master /a master", "user and group"),
         ("virtual_ipaddress {\n 10.0.0.2 10.0.0.3\n}", "`10.0.0.3`"),
         ("virtual_ipaddress {\n fd00::2\n}", "`fd00::2`"),
     ] {
         let text = format!("vrrp_instance v {{\n virtual_ipaddress {{\n 10.0.0.1\n}}\n{lines}\n}}");
-        let reported = remarks(&import_texts(&text, "").expect("it has a VIP"), Severity::LeftOut);
-        assert!(matches!(&reported[..], [line] if line.contains(named)), "{lines}: {reported:#?}");
+        let reported = remarks(
+            &import_texts(&text, "").expect("it has a VIP"),
+            Severity::LeftOut,
+        );
+        assert!(
+            matches!(&reported[..], [line] if line.contains(named)),
+            "{lines}: {reported:#?}"
+        );
     }
 }
 
@@ -1365,7 +1995,10 @@ fn what_keepalived_ignores_is_reported() {
 fn of_repeated_lines_the_one_counts_that_keepalived_uses() {
     let text = "vrrp_instance v {\n nopreempt\n preempt\n notify_master /first\n notify_master /second\n virtual_ipaddress {\n 10.0.0.1\n}\n}";
     let toml = import_texts(text, "").expect("it has a VIP").toml;
-    assert!(toml.contains("\nnotify_master = [\"/first\"]") && !toml.contains("\npreempt ="), "{toml}");
+    assert!(
+        toml.contains("\nnotify_master = [\"/first\"]") && !toml.contains("\npreempt ="),
+        "{toml}"
+    );
 }
 
 #[test]
@@ -1405,13 +2038,23 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
         (number, "0\n", 0o600, Some("may read")),
     ] {
         std::fs::write(&path, content).expect("the temporary folder is writable");
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("the file is ours");
-        let text = text.replace("INSTANCE", INSTANCE).replace("PATH", &path.to_string_lossy());
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
+            .expect("the file is ours");
+        let text = text
+            .replace("INSTANCE", INSTANCE)
+            .replace("PATH", &path.to_string_lossy());
         let imported = chinthe_import::import(&files(&[("n1.conf", &text)]), &[], Host::this("n1"));
         std::fs::remove_file(&path).expect("the file is ours");
         let reported = remarks(&imported.expect("it has a VIP"), Severity::LeftOut);
-        assert_eq!(reported.len(), usize::from(expected.is_some()), "{mode:o} {text}: {reported:?}");
-        assert!(expected.is_none_or(|text| reported[0].contains(text)), "{mode:o} {text}: {reported:?}");
+        assert_eq!(
+            reported.len(),
+            usize::from(expected.is_some()),
+            "{mode:o} {text}: {reported:?}"
+        );
+        assert!(
+            expected.is_none_or(|text| reported[0].contains(text)),
+            "{mode:o} {text}: {reported:?}"
+        );
     }
 }
 
@@ -1419,14 +2062,20 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
 fn a_local_log_of_connections_that_stops_is_a_task_for_the_operator() {
     for (lines, expected) in [
         ("log /dev/log local0", 1),
-        ("log global\nglobal\n log /dev/log local0\n log /dev/log local1 notice", 1),
+        (
+            "log global\nglobal\n log /dev/log local0\n log /dev/log local1 notice",
+            1,
+        ),
         // No proxy logs its connections.
         ("global\n log /dev/log local0", 0),
     ] {
         let imported = listen(&format!(" server s 10.0.0.3:80\n {lines}"));
         let tasks = remarks(&imported, Severity::ToDo);
         assert_eq!(
-            tasks.iter().filter(|task| task.contains("no longer logged")).count(),
+            tasks
+                .iter()
+                .filter(|task| task.contains("no longer logged"))
+                .count(),
             expected,
             "{lines}"
         );
@@ -1437,9 +2086,15 @@ fn a_local_log_of_connections_that_stops_is_a_task_for_the_operator() {
 #[test]
 fn several_files_of_haproxy_are_one_configuration_until_a_proxy_occurs_again() {
     let node = [
-        ("haproxy.cfg", "global\n maxconn 500\ndefaults\n option httpchk\n default-server inter 7s"),
+        (
+            "haproxy.cfg",
+            "global\n maxconn 500\ndefaults\n option httpchk\n default-server inter 7s",
+        ),
         ("empty.cfg", ""),
-        ("front.cfg", "frontend db\n bind *:5000\n default_backend db\n"),
+        (
+            "front.cfg",
+            "frontend db\n bind *:5000\n default_backend db\n",
+        ),
         ("back.cfg", "backend db\n server a 10.0.0.3:5432 check\n"),
     ];
     let whole = import_texts("", &node.map(|(_, text)| text).join("\n")).expect("it has a service");
@@ -1448,7 +2103,13 @@ fn several_files_of_haproxy_are_one_configuration_until_a_proxy_occurs_again() {
         assert_eq!(only_service(&imported), only_service(&whole));
         assert!(imported.is_complete(), "{:?}", imported.report);
         let tasks = remarks(&imported, Severity::ToDo);
-        assert_eq!(tasks.iter().filter(|task| task.contains("another node")).count(), nodes - 1);
+        assert_eq!(
+            tasks
+                .iter()
+                .filter(|task| task.contains("another node"))
+                .count(),
+            nodes - 1
+        );
     }
 }
 
@@ -1459,24 +2120,44 @@ fn a_difference_between_the_files_of_two_nodes_is_reported_and_opens_no_service(
     let directories = [
         ("n1/a.cfg", db),
         ("n2/a.cfg", guarded),
-        ("n2/b.cfg", "listen own\n bind *:5001\n server a 10.0.0.3:5432\n"),
+        (
+            "n2/b.cfg",
+            "listen own\n bind *:5001\n server a 10.0.0.3:5432\n",
+        ),
         ("n2/c.cfg", db),
     ];
     let imported = import(&[], &files(&directories)).expect("they have a service");
-    assert_eq!(config(&imported).disabled_services, ["db"], "{:?}", imported.report);
+    assert_eq!(
+        config(&imported).disabled_services,
+        ["db"],
+        "{:?}",
+        imported.report
+    );
 
     let [one, two] = [1000, 2000].map(|limit| format!("global\n maxconn {limit}\n{db}"));
-    let imported = import(&[], &files(&[("a.cfg", &one), ("b.cfg", &two)])).expect("they have a service");
-    assert!(remarks(&imported, Severity::LeftOut).iter().any(|line| line.contains("`global`")));
+    let imported =
+        import(&[], &files(&[("a.cfg", &one), ("b.cfg", &two)])).expect("they have a service");
+    assert!(
+        remarks(&imported, Severity::LeftOut)
+            .iter()
+            .any(|line| line.contains("`global`"))
+    );
 }
 
 #[test]
 fn a_remark_names_the_file_and_the_line_among_several_files() {
-    let haproxy =
-        [("a.cfg", "defaults\n magic"), ("b.cfg", "listen db\n bind *:80\n server a 10.0.0.3:80 ssl")];
+    let haproxy = [
+        ("a.cfg", "defaults\n magic"),
+        ("b.cfg", "listen db\n bind *:80\n server a 10.0.0.3:80 ssl"),
+    ];
     let imported = import(&[], &files(&haproxy)).expect("they have a service");
     for place in ["a.cfg:2: `magic`", "b.cfg:3: `ssl`"] {
-        assert!(remarks(&imported, Severity::Decide).iter().any(|line| line.contains(place)), "{place}");
+        assert!(
+            remarks(&imported, Severity::Decide)
+                .iter()
+                .any(|line| line.contains(place)),
+            "{place}"
+        );
         assert!(imported.toml.contains(place), "{}", imported.toml);
     }
 }
@@ -1491,7 +2172,8 @@ fn nodes_without_a_file_get_the_same_options_and_their_priority_has_to_be_decide
     assert_eq!(vip("nopreempt").preempt.on("other"), Some(&false));
     assert!(format!("{:?}", vip("preempt_delay 30").preempt_delay.on("other")).contains("30s"));
     // Both files name a third node.
-    let [ha1, ha2] = [HA1, HA2].map(|text| text.replace("unicast_peer {", "unicast_peer {\n 192.168.56.23"));
+    let [ha1, ha2] =
+        [HA1, HA2].map(|text| text.replace("unicast_peer {", "unicast_peer {\n 192.168.56.23"));
     let imported = import(&files(&[("ha1.conf", &ha1), ("ha2.conf", &ha2)]), &[]);
     assert_lacks_only_priorities(&imported.expect("they have a VIP"));
 }
@@ -1506,8 +2188,9 @@ fn a_virtual_server_leaves_its_port_to_real_servers_that_may_be_the_nodes() {
         ("10.0.0.8 53", "10.0.0.3 53", 0),
     ] {
         let masks = "nat_mask 255.255.255.0\n net_mask 255.255.255.0";
-        let text =
-            format!("{INSTANCE}}}\nvirtual_server {listen} {{\n {masks}\n real_server {server} {{\n}}\n}}\n");
+        let text = format!(
+            "{INSTANCE}}}\nvirtual_server {listen} {{\n {masks}\n real_server {server} {{\n}}\n}}\n"
+        );
         let service = only_service(&import_texts(&text, "").expect("it has a service"));
         assert_eq!(service.shared_ports.len(), expected, "{listen} to {server}");
     }
@@ -1515,17 +2198,25 @@ fn a_virtual_server_leaves_its_port_to_real_servers_that_may_be_the_nodes() {
 
 #[test]
 fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
-    let servers =
-        " server c 10.0.0.5:80 check backup\n server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
-    let imported = listen(&format!(" stick-table type ip size 1\n stick on dst\n{servers}"));
+    let servers = " server c 10.0.0.5:80 check backup\n server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
+    let imported = listen(&format!(
+        " stick-table type ip size 1\n stick on dst\n{servers}"
+    ));
     let service = only_service(&imported);
-    let backends: Vec<_> = service.backends.iter().map(|backend| (&*backend.name, backend.backup)).collect();
+    let backends: Vec<_> = service
+        .backends
+        .iter()
+        .map(|backend| (&*backend.name, backend.backup))
+        .collect();
     assert_eq!(backends, [("a", false), ("b", true), ("c", true)]);
     assert!(service.close_when_backend_returns && service.close_when_backend_down);
     assert!(
         matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("when_backend_returns"))
     );
-    assert_eq!(config(&listen(&format!(" stick on dst if FALSE\n{servers}"))).disabled_services, ["web"]);
+    assert_eq!(
+        config(&listen(&format!(" stick on dst if FALSE\n{servers}"))).disabled_services,
+        ["web"]
+    );
 }
 
 #[test]
@@ -1533,23 +2224,36 @@ fn a_long_check_is_a_table_and_a_missing_one_has_no_intervals() {
     let rules = " option tcp-check\n tcp-check send PING\n tcp-check expect string PONG";
     let toml = listen(&format!("{rules}\n server a 10.0.0.3:80 check")).toml;
     let steps = "steps = [\n    { send = \"PING\" },\n    { expect = \"PONG\" },\n]\n";
-    assert!(toml.contains("\n[service.check]\ntype = \"tcp\"\n") && toml.contains(steps), "{toml}");
+    assert!(
+        toml.contains("\n[service.check]\ntype = \"tcp\"\n") && toml.contains(steps),
+        "{toml}"
+    );
     let toml = listen(" server a 10.0.0.3:80").toml;
     assert!(toml.contains("\ncheck = { type = \"none\" }\n"), "{toml}");
 }
 
 #[test]
 fn the_cluster_is_not_named_after_a_role_or_one_of_several_services() {
-    for (services, expected) in
-        [("shop", "shop"), ("master", "chinthe"), ("pg_primary", "chinthe"), ("a b", "chinthe")]
-    {
-        let section = |(name, port)| format!("listen {name}\n bind *:{port}\n server s 10.0.0.3:80\n");
+    for (services, expected) in [
+        ("shop", "shop"),
+        ("master", "chinthe"),
+        ("pg_primary", "chinthe"),
+        ("a b", "chinthe"),
+    ] {
+        let section =
+            |(name, port)| format!("listen {name}\n bind *:{port}\n server s 10.0.0.3:80\n");
         let text: String = services.split(' ').zip(80..).map(section).collect();
-        assert_eq!(config(&import_texts("", &text).expect("it has a service")).cluster.name, expected);
+        assert_eq!(
+            config(&import_texts("", &text).expect("it has a service"))
+                .cluster
+                .name,
+            expected
+        );
     }
 }
 
-/// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
+/// Whether the importer has written an invalid configuration. Lists the other errors, so that a new
+/// text can't hide this one.
 fn is_refused(error: &ImportError) -> bool {
     let message = error.to_string();
     !message.starts_with("nothing to import")
@@ -1567,7 +2271,12 @@ fn assert_never_refused(keepalived: &str, haproxy: &str) -> Result<(), TestCaseE
 
 /// Replaces about `length` bytes at `position` by `insert`.
 fn mutate(text: &str, position: usize, length: usize, insert: &str) -> String {
-    let boundary = |position: usize| (0..=position).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let boundary = |position: usize| {
+        (0..=position)
+            .rev()
+            .find(|at| text.is_char_boundary(*at))
+            .unwrap_or(0)
+    };
     let start = boundary(position % text.len());
     let end = boundary((start + length).min(text.len())).max(start);
     format!("{}{insert}{}", &text[..start], &text[end..])
@@ -1637,6 +2346,11 @@ fn a_preempt_delay_that_is_no_number_makes_the_import_incomplete() {
             "vrrp_instance v {{\n interface eth0\n preempt_delay {delay}\n virtual_ipaddress {{ 10.0.0.9 }}\n}}"
         );
         let imported = import_texts(&instance, "").expect("the file has a VIP");
-        assert_eq!(remarks(&imported, Severity::LeftOut).is_empty(), is_complete, "{:?}", imported.report);
+        assert_eq!(
+            remarks(&imported, Severity::LeftOut).is_empty(),
+            is_complete,
+            "{:?}",
+            imported.report
+        );
     }
 }

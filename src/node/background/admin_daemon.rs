@@ -18,8 +18,8 @@ use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideList, OverrideRequest,
+    OverrideResult, ReloadResult, RequestCounts,
 };
 use chinthe_report::status::{Connection, ConnectionList, DaemonCounters, Status};
 use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
@@ -27,7 +27,8 @@ use chinthe_wire::service_id;
 
 /// How long a list of connections waits for a worker that sends nothing.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A younger snapshot serves further requests, so that a flood of them can't keep the control loop busy.
+/// A younger snapshot serves further requests, so that a flood of them can't keep the control loop
+/// busy.
 const FRESH: Duration = Duration::from_millis(5);
 
 pub(crate) struct AdminDaemon {
@@ -51,17 +52,29 @@ impl Daemon for AdminDaemon {
     }
 
     fn status(&self) -> Status {
-        self.observer.snapshot().map(|snapshot| self.observer.status(&snapshot, true)).unwrap_or_default()
+        self.observer
+            .snapshot()
+            .map(|snapshot| self.observer.status(&snapshot, true))
+            .unwrap_or_default()
     }
 
     fn summary(&self) -> Status {
-        self.observer.snapshot().map(|snapshot| self.observer.status(&snapshot, false)).unwrap_or_default()
+        self.observer
+            .snapshot()
+            .map(|snapshot| self.observer.status(&snapshot, false))
+            .unwrap_or_default()
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
         // Metrics and status must be of the same configuration.
-        let Some(snapshot) = self.observer.snapshot() else { return String::new() };
-        let [spans_ended, spans_delivered] = self.tracing.as_ref().map(Tracing::counts).unwrap_or_default();
+        let Some(snapshot) = self.observer.snapshot() else {
+            return String::new();
+        };
+        let [spans_ended, spans_delivered] = self
+            .tracing
+            .as_ref()
+            .map(Tracing::counts)
+            .unwrap_or_default();
         let daemon = DaemonCounters {
             admin_requests,
             spans_ended,
@@ -69,12 +82,19 @@ impl Daemon for AdminDaemon {
             log_lines_dropped: self.dropped.lines(),
             events_dropped: self.dropped.events(),
         };
-        snapshot.metrics.render(format, &Status { daemon, ..self.observer.status(&snapshot, true) })
+        snapshot.metrics.render(
+            format,
+            &Status {
+                daemon,
+                ..self.observer.status(&snapshot, true)
+            },
+        )
     }
 
     fn connections(&self, service: Option<String>) -> oneshot::Receiver<ConnectionList> {
         let (answer, result) = oneshot::channel();
-        let Some((proxy, snapshot)) = self.observer.proxy.upgrade().zip(self.observer.snapshot()) else {
+        let Some((proxy, snapshot)) = self.observer.proxy.upgrade().zip(self.observer.snapshot())
+        else {
             return result;
         };
         let open = proxy.list_connections(service.as_deref().map(service_id));
@@ -86,35 +106,64 @@ impl Daemon for AdminDaemon {
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {
-        self.observer.snapshot().map(|latest| latest.cluster.scrape_targets(&latest.node)).unwrap_or_default()
+        self.observer
+            .snapshot()
+            .map(|latest| latest.cluster.scrape_targets(&latest.node))
+            .unwrap_or_default()
     }
 
     fn overrides(&self) -> OverrideList {
         let snapshot = self.observer.snapshot();
-        snapshot.map(|latest| overrides(&latest.core, &latest.node.identity, latest.now)).unwrap_or_default()
+        snapshot
+            .map(|latest| overrides(&latest.core, &latest.node.identity, latest.now))
+            .unwrap_or_default()
     }
 
-    fn set_override(&self, request: OverrideRequest, operator: String) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(
+        &self,
+        request: OverrideRequest,
+        operator: String,
+    ) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
-        self.driver.ask(|answer| Notification::SetOverride { request, operator, answer, span })
+        self.driver.ask(|answer| Notification::SetOverride {
+            request,
+            operator,
+            answer,
+            span,
+        })
     }
 
     fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        self.reload_requests.send(Requester { by: operator, answer: Some(answer) }, cluster);
+        self.reload_requests.send(
+            Requester {
+                by: operator,
+                answer: Some(answer),
+            },
+            cluster,
+        );
         result
     }
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        let (launcher, driver, reload_requests) =
-            (Arc::clone(&self.launcher), self.driver.clone(), self.reload_requests.clone());
+        let (launcher, driver, reload_requests) = (
+            Arc::clone(&self.launcher),
+            self.driver.clone(),
+            self.reload_requests.clone(),
+        );
         tokio::task::spawn_blocking(move || {
-            let requester = Requester { by: operator, answer: Some(answer) };
+            let requester = Requester {
+                by: operator,
+                answer: Some(answer),
+            };
             if if_new && !launcher.has_new_program() {
                 reload_requests.send(requester, false);
             } else {
-                driver.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
+                driver.send(Notification::StartNewDaemon(Reason::Replace {
+                    changed: None,
+                    requester,
+                }));
             }
         });
         result
@@ -126,8 +175,13 @@ impl Daemon for AdminDaemon {
 
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
         let (answer, result) = oneshot::channel();
-        let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else { return result };
-        let (refreshed, observer) = (self.driver.ask(Notification::Refresh), Arc::clone(&self.observer));
+        let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else {
+            return result;
+        };
+        let (refreshed, observer) = (
+            self.driver.ask(Notification::Refresh),
+            Arc::clone(&self.observer),
+        );
         tokio::spawn(async move {
             if let Some(snapshot) = refreshed.await.ok().and_then(|()| observer.snapshot()) {
                 tokio::task::spawn_blocking(move || {
@@ -147,8 +201,14 @@ impl Daemon for AdminDaemon {
     }
 
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult> {
-        Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator }.emit();
-        self.driver.ask(|answer| Notification::Adopt(request, answer))
+        Event::OperatorAdopt {
+            vip: &request.vip,
+            undo: request.undo,
+            by: &operator,
+        }
+        .emit();
+        self.driver
+            .ask(|answer| Notification::Adopt(request, answer))
     }
 
     fn dropped_events(&self) -> u64 {
@@ -158,20 +218,28 @@ impl Daemon for AdminDaemon {
 
 /// The first connections, with the names of their services and backends.
 fn connection_list(mut open: impl Iterator<Item = OpenConnection>, core: &Core) -> ConnectionList {
-    let connections = open.by_ref().take(ConnectionList::MAX).map(|open| Connection {
-        service: core.service(open.service).map(|service| service.name().to_owned()),
-        client: open.client,
-        backend: open
-            .backend
-            .and_then(|(id, _)| core.backend(id))
-            .map(|(_, backend)| backend.name().to_owned()),
-        backend_address: open.backend.map(|(_, address)| address),
-        age_ms: open.age.as_millis() as u64,
-        bytes_in: open.bytes.received,
-        bytes_out: open.bytes.sent,
-    });
+    let connections = open
+        .by_ref()
+        .take(ConnectionList::MAX)
+        .map(|open| Connection {
+            service: core
+                .service(open.service)
+                .map(|service| service.name().to_owned()),
+            client: open.client,
+            backend: open
+                .backend
+                .and_then(|(id, _)| core.backend(id))
+                .map(|(_, backend)| backend.name().to_owned()),
+            backend_address: open.backend.map(|(_, address)| address),
+            age_ms: open.age.as_millis() as u64,
+            bytes_in: open.bytes.received,
+            bytes_out: open.bytes.sent,
+        });
     let mut connections: Vec<_> = connections.collect();
     connections.sort_by_key(|connection| std::cmp::Reverse(connection.age_ms));
     let truncated = connections.len() == ConnectionList::MAX && open.next().is_some();
-    ConnectionList { connections, truncated }
+    ConnectionList {
+        connections,
+        truncated,
+    }
 }

@@ -11,7 +11,8 @@
 //!
 //! A dead node counts as a refusal, unless the new file removes it.
 //!
-//! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs on the background thread.
+//! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs
+//! on the background thread.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -52,7 +53,10 @@ pub(crate) struct ClusterReload<'a> {
 
 impl<'a> ClusterReload<'a> {
     pub(crate) fn new(reloads: &'a Reloads) -> Self {
-        Self { reloads, latest_read: Cell::new(Instant::now()) }
+        Self {
+            reloads,
+            latest_read: Cell::new(Instant::now()),
+        }
     }
 
     /// This node alone reloads now.
@@ -65,23 +69,50 @@ impl<'a> ClusterReload<'a> {
         let id = u64::from_ne_bytes(random());
         let (own, expected) = self.check_all(id).await.inspect_err(|refused| {
             self.publish(gossip_keys::reload_request(None));
-            Event::ConfigReloadFailed { error: refused.first_message(), by: &by }.emit();
+            Event::ConfigReloadFailed {
+                error: refused.first_message(),
+                by: &by,
+            }
+            .emit();
         })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         // This request stays published, for nodes that receive it late.
-        let mut applied = self.collect(Request { id, step: Step::Apply }, expected.keys()).await?;
+        let mut applied = self
+            .collect(
+                Request {
+                    id,
+                    step: Step::Apply,
+                },
+                expected.keys(),
+            )
+            .await?;
         for (name, outcome) in &mut applied {
-            if outcome.as_ref().is_ok_and(|digest| Some(digest) != expected.get(name)) {
+            if outcome
+                .as_ref()
+                .is_ok_and(|digest| Some(digest) != expected.get(name))
+            {
                 *outcome = Err("its configuration file has changed after the check".into());
             }
         }
-        let hint = "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
-        let reloaded = self.apply(own, by).await.map_err(|report| report.with_hint(hint))?;
-        Ok(Reloaded { others: digests(applied, hint)?, other_admin_listeners, ..reloaded })
+        let hint =
+            "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
+        let reloaded = self
+            .apply(own, by)
+            .await
+            .map_err(|report| report.with_hint(hint))?;
+        Ok(Reloaded {
+            others: digests(applied, hint)?,
+            other_admin_listeners,
+            ..reloaded
+        })
     }
 
-    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is allowed, but can be a mistake.
-    async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ErrorReport> {
+    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is
+    /// allowed, but can be a mistake.
+    async fn nodes_with_other_admin_listeners(
+        &self,
+        config: &Config,
+    ) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
         let members = self.view().await?.members.into_iter();
         Ok(members
@@ -94,10 +125,19 @@ impl<'a> ClusterReload<'a> {
         let own = self.check().await?;
         let mut members = self.view().await?.members;
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
-        let mut checked = self.collect(Request { id, step: Step::Check }, members.keys()).await?;
+        let mut checked = self
+            .collect(
+                Request {
+                    id,
+                    step: Step::Check,
+                },
+                members.keys(),
+            )
+            .await?;
         for (outcome, member) in checked.values_mut().zip(members.values()) {
             // Configurations that differ already may do so on purpose.
-            if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest) {
+            if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest)
+            {
                 *outcome = Err("its configuration file differs from that of this node".into());
             }
         }
@@ -118,10 +158,15 @@ impl<'a> ClusterReload<'a> {
         for name in nodes {
             let outcome = loop {
                 match self.view().await?.members.remove(name) {
-                    Some(Member { answer: Some(answer), .. }) if answer.request == request => {
+                    Some(Member {
+                        answer: Some(answer),
+                        ..
+                    }) if answer.request == request => {
                         break answer.outcome;
                     }
-                    Some(Member { is_dead: true, .. }) => break Err("it is dead or can't be reached".into()),
+                    Some(Member { is_dead: true, .. }) => {
+                        break Err("it is dead or can't be reached".into());
+                    }
                     _ if Instant::now() > deadline => {
                         break Err(format!("no answer within {STEP_TIMEOUT:?}"));
                     }
@@ -143,8 +188,9 @@ impl<'a> ClusterReload<'a> {
             for name in answered.keys().filter(|name| !current.contains_key(*name)) {
                 self.publish(gossip_keys::reload_answer(name, None));
             }
-            for (name, &request) in
-                current.iter().filter(|(name, request)| answered.get(*name) != Some(request))
+            for (name, &request) in current
+                .iter()
+                .filter(|(name, request)| answered.get(*name) != Some(request))
             {
                 let outcome = match (request.step, stored.remove(&request.id)) {
                     (Step::Check, _) => self
@@ -159,11 +205,16 @@ impl<'a> ClusterReload<'a> {
                     (Step::Apply, None) => self.view().await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
-                let admin_listeners =
-                    stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.config));
+                let admin_listeners = stored
+                    .get(&request.id)
+                    .map(|checked| admin_listeners_digest(&checked.config));
                 self.publish(gossip_keys::reload_answer(
                     name,
-                    Some(Answer { request, outcome, admin_listeners }),
+                    Some(Answer {
+                        request,
+                        outcome,
+                        admin_listeners,
+                    }),
                 ));
             }
             answered = current;
@@ -174,7 +225,12 @@ impl<'a> ClusterReload<'a> {
         let read_at = Instant::now();
         let files = self.reloads.read().await?;
         let (config, digest) = self.reloads.try_out(files.clone()).await?;
-        Ok(Checked { files, config, digest, read_at })
+        Ok(Checked {
+            files,
+            config,
+            digest,
+            read_at,
+        })
     }
 
     async fn apply(&self, mut checked: Checked, by: String) -> ReloadResult {
@@ -183,7 +239,15 @@ impl<'a> ClusterReload<'a> {
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
-        self.reloads.apply(Ok(checked.files), Requester { by, answer: Some(answer) }).await;
+        self.reloads
+            .apply(
+                Ok(checked.files),
+                Requester {
+                    by,
+                    answer: Some(answer),
+                },
+            )
+            .await;
         result.await.map_err(|_| no_answer())?
     }
 
@@ -192,17 +256,29 @@ impl<'a> ClusterReload<'a> {
     }
 
     async fn view(&self) -> Result<View, ErrorReport> {
-        self.reloads.inbox.ask(Notification::ViewCluster).await.map_err(|_| no_answer())
+        self.reloads
+            .inbox
+            .ask(Notification::ViewCluster)
+            .await
+            .map_err(|_| no_answer())
     }
 }
 
-/// Whether the running configuration lists a member and `new` doesn't. A node that gets another address counts as removed.
+/// Whether the running configuration lists a member and `new` doesn't. A node that gets another
+/// address counts as removed.
 fn is_removed_by(new: &Config, member: &Member) -> bool {
-    !member.hosts.is_empty() && new.cluster.hosts().all(|host| !member.hosts.contains(&host))
+    !member.hosts.is_empty()
+        && new
+            .cluster
+            .hosts()
+            .all(|host| !member.hosts.contains(&host))
 }
 
 /// The digest of each node, or a report with the errors of all nodes.
-fn digests(outcomes: BTreeMap<String, Outcome>, hint: &str) -> Result<BTreeMap<String, String>, ErrorReport> {
+fn digests(
+    outcomes: BTreeMap<String, Outcome>,
+    hint: &str,
+) -> Result<BTreeMap<String, String>, ErrorReport> {
     let (mut digests, mut errors) = (BTreeMap::new(), Vec::new());
     for (name, outcome) in outcomes {
         match outcome {
@@ -210,5 +286,9 @@ fn digests(outcomes: BTreeMap<String, Outcome>, hint: &str) -> Result<BTreeMap<S
             Err(error) => errors.push(Failure::without_hint(format!("node `{name}`: {error}"))),
         }
     }
-    if errors.is_empty() { Ok(digests) } else { Err(ErrorReport::from_iter(errors).with_hint(hint)) }
+    if errors.is_empty() {
+        Ok(digests)
+    } else {
+        Err(ErrorReport::from_iter(errors).with_hint(hint))
+    }
 }

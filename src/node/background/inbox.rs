@@ -1,4 +1,5 @@
-//! Notifications from other threads to the driver: a bounded queue, and a file descriptor that wakes the driver.
+//! Notifications from other threads to the driver: a bounded queue, and a file descriptor that
+//! wakes the driver.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,9 +20,11 @@ use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
-/// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
+/// Notifications that do not fit are dropped. The driver handles this many within a few
+/// milliseconds.
 const CAPACITY: usize = 4096;
-/// Reports of other threads leave this many places free, so that a flood of them can't displace a signal or a request.
+/// Reports of other threads leave this many places free, so that a flood of them can't displace a
+/// signal or a request.
 const RESERVED: usize = 256;
 /// So many reports wake the driver even if none is urgent.
 const MAX_WAITING: usize = CAPACITY / 4;
@@ -56,7 +59,8 @@ pub(crate) enum Notification {
     StartNewDaemon(Reason),
     /// The files were read again and checked.
     Reload(Result<Box<Checked>, ErrorReport>, Requester),
-    /// Keys and their values for gossip: problems, connections, or a step in a reload of the cluster.
+    /// Keys and their values for gossip: problems, connections, or a step in a reload of the
+    /// cluster.
     Publish(Vec<(String, String)>),
     /// A reload of the cluster needs the members and their answers.
     ViewCluster(oneshot::Sender<View>),
@@ -100,8 +104,19 @@ pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
     let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, queue) = sync_channel(CAPACITY);
     let reports = Arc::default();
-    let sender = InboxSender { queue: sender, reports: Arc::clone(&reports), wakeup: Arc::clone(&wakeup) };
-    Ok((sender, DriverInbox { queue, reports, wakeup }))
+    let sender = InboxSender {
+        queue: sender,
+        reports: Arc::clone(&reports),
+        wakeup: Arc::clone(&wakeup),
+    };
+    Ok((
+        sender,
+        DriverInbox {
+            queue,
+            reports,
+            wakeup,
+        },
+    ))
 }
 
 impl InboxSender {
@@ -111,14 +126,19 @@ impl InboxSender {
             notification,
             Notification::Health(_) | Notification::Proxy(_) | Notification::Gossip(_)
         );
-        let waiting = if is_report { self.reports.fetch_add(1, Ordering::Relaxed) } else { 0 };
+        let waiting = if is_report {
+            self.reports.fetch_add(1, Ordering::Relaxed)
+        } else {
+            0
+        };
         let wakes = notification.is_urgent() || waiting >= MAX_WAITING;
         if waiting < CAPACITY - RESERVED && self.queue.try_send(notification).is_ok() && wakes {
             let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
         }
     }
 
-    /// Sends a notification that has an answer. The receiver gets an error if the notification is dropped.
+    /// Sends a notification that has an answer. The receiver gets an error if the notification is
+    /// dropped.
     pub(crate) fn ask<T>(
         &self,
         question: impl FnOnce(oneshot::Sender<T>) -> Notification,
@@ -153,7 +173,10 @@ mod tests {
     fn notifications_that_do_not_fit_are_dropped() {
         let (sender, inbox) = inbox().unwrap();
         for _ in 0..CAPACITY + 10 {
-            sender.send(Notification::Seed { name: String::new(), addresses: Vec::new() });
+            sender.send(Notification::Seed {
+                name: String::new(),
+                addresses: Vec::new(),
+            });
         }
         assert_eq!(inbox.take().len(), CAPACITY);
         assert_eq!(inbox.take().len(), 0);
@@ -166,7 +189,12 @@ mod tests {
         let (sender, inbox) = inbox().unwrap();
         for (repeated_at, wakes) in [(Some(std::time::Instant::now()), false), (None, true)] {
             let (backend, outcome) = (chinthe_core::BackendId(1), Ok(std::time::Duration::ZERO));
-            let result = chinthe_health::HealthCheckResult { backend, address: None, outcome, repeated_at };
+            let result = chinthe_health::HealthCheckResult {
+                backend,
+                address: None,
+                outcome,
+                repeated_at,
+            };
             sender.send(Notification::Health(HealthReport::Backend(result)));
             assert_eq!(rustix::io::read(&inbox, &mut [0; 8]).is_ok(), wakes);
             assert_eq!(inbox.take().len(), 1);
@@ -190,16 +218,28 @@ mod tests {
         let (sender, inbox) = inbox().unwrap();
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
-            let request = OverrideRequest { target, settings: Vec::new(), duration: None };
+            let request = OverrideRequest {
+                target,
+                settings: Vec::new(),
+                duration: None,
+            };
             let (answer, answered) = oneshot::channel();
             let span = tracing::Span::none();
             let operator = "unknown user over the socket".to_owned();
-            sender.send(Notification::SetOverride { request, operator, answer, span });
+            sender.send(Notification::SetOverride {
+                request,
+                operator,
+                answer,
+                span,
+            });
             answered
         };
         let mut first = send_request();
         for _ in 0..CAPACITY {
-            sender.send(Notification::Seed { name: String::new(), addresses: Vec::new() });
+            sender.send(Notification::Seed {
+                name: String::new(),
+                addresses: Vec::new(),
+            });
         }
         let mut last = send_request();
         assert_eq!(first.try_recv(), Err(oneshot::error::TryRecvError::Empty));

@@ -1,4 +1,5 @@
-//! The background thread: the admin server, the search for problems, signals, reading the configuration again, and resolving the seeds' names.
+//! The background thread: the admin server, the search for problems, signals, reading the
+//! configuration again, and resolving the seeds' names.
 //!
 //! The driver never waits for this thread.
 
@@ -87,37 +88,49 @@ pub(super) struct Tasks {
 impl Background {
     pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         // The handlers have to exist before the node runs, or a signal would kill it.
         let signals = {
             let _context = runtime.enter();
             Signals::new()?
         };
-        let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
-            runtime.block_on(async move {
-                let (inbox, (request_reload, reload_requests)) = (&tasks.inbox, tasks.reload_requests);
-                let reloads = Reloads::new(tasks.launcher, inbox.clone());
-                let cluster_reload = ClusterReload::new(&reloads);
-                let all = async {
-                    tokio::join!(
-                        tasks.store_events,
-                        serve_admin(tasks.admin, tasks.sources),
-                        tasks
-                            .observer
-                            .report(tasks.summaries, |values| inbox.send(Notification::Publish(values))),
-                        resolve_seeds(tasks.seed_names, inbox),
-                        read_configuration(reload_requests, tasks.restored, &reloads, &cluster_reload),
-                        cluster_reload.answer_requests(tasks.cluster_requests),
-                        handle_signals(signals, &request_reload, inbox),
-                    )
-                };
-                tokio::select! {
-                    _ = all => {}
-                    _ = stopped => {}
-                }
-            });
-        })?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("background".into())
+            .spawn(move || {
+                runtime.block_on(async move {
+                    let (inbox, (request_reload, reload_requests)) =
+                        (&tasks.inbox, tasks.reload_requests);
+                    let reloads = Reloads::new(tasks.launcher, inbox.clone());
+                    let cluster_reload = ClusterReload::new(&reloads);
+                    let all = async {
+                        tokio::join!(
+                            tasks.store_events,
+                            serve_admin(tasks.admin, tasks.sources),
+                            tasks.observer.report(tasks.summaries, |values| inbox
+                                .send(Notification::Publish(values))),
+                            resolve_seeds(tasks.seed_names, inbox),
+                            read_configuration(
+                                reload_requests,
+                                tasks.restored,
+                                &reloads,
+                                &cluster_reload
+                            ),
+                            cluster_reload.answer_requests(tasks.cluster_requests),
+                            handle_signals(signals, &request_reload, inbox),
+                        )
+                    };
+                    tokio::select! {
+                        _ = all => {}
+                        _ = stopped => {}
+                    }
+                });
+            })?;
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 }
 
@@ -187,22 +200,42 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
                 Some(())
             });
         }
-        let interval =
-            if lookups.join_all().await.contains(&None) { RETRY_INTERVAL } else { RESOLVE_INTERVAL };
+        let interval = if lookups.join_all().await.contains(&None) {
+            RETRY_INTERVAL
+        } else {
+            RESOLVE_INTERVAL
+        };
         if let Ok(Err(_driver_stopped)) = timeout(interval, seed_names.changed()).await {
             return;
         }
     }
 }
 
-/// The launcher passes its signals on. One that is meant for all processes, as from systemd, arrives twice.
-async fn handle_signals(mut signals: Signals, reload_requests: &ReloadRequests, inbox: &InboxSender) {
+/// The launcher passes its signals on. One that is meant for all processes, as from systemd,
+/// arrives twice.
+async fn handle_signals(
+    mut signals: Signals,
+    reload_requests: &ReloadRequests,
+    inbox: &InboxSender,
+) {
     loop {
         match signals.next().await {
-            Signal::HUP => reload_requests.send(Requester { by: "SIGHUP".into(), answer: None }, false),
+            Signal::HUP => reload_requests.send(
+                Requester {
+                    by: "SIGHUP".into(),
+                    answer: None,
+                },
+                false,
+            ),
             Signal::USR2 => {
-                let requester = Requester { by: "SIGUSR2".into(), answer: None };
-                inbox.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
+                let requester = Requester {
+                    by: "SIGUSR2".into(),
+                    answer: None,
+                };
+                inbox.send(Notification::StartNewDaemon(Reason::Replace {
+                    changed: None,
+                    requester,
+                }));
             }
             _ => inbox.send(Notification::Terminate),
         }

@@ -1,6 +1,7 @@
 //! The reload of a running node, up to the point at which the driver applies it.
 //!
-//! This runs on the background thread, because reading the files and opening listeners wait for the launcher.
+//! This runs on the background thread, because reading the files and opening listeners wait for the
+//! launcher.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,19 +49,27 @@ pub(crate) struct Reloads {
 
 impl Reloads {
     pub(crate) fn new(launcher: Arc<Launcher>, inbox: InboxSender) -> Self {
-        Self { launcher, inbox, turn: Mutex::new(()) }
+        Self {
+            launcher,
+            inbox,
+            turn: Mutex::new(()),
+        }
     }
 
     pub(crate) async fn read(&self) -> Result<Files, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
-        let read = spawn_blocking(move || launcher.read_files()).await.map_err(|_| no_answer())?;
+        let read = spawn_blocking(move || launcher.read_files())
+            .await
+            .map_err(|_| no_answer())?;
         read.map_err(|error| launcher_error(&error).into())
     }
 
     /// Lets the driver apply the files, or report why they are refused.
     pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, requester: Requester) {
         let _turn = self.turn.lock().await;
-        let Some(current) = self.current(requester.answer.is_none()).await else { return };
+        let Some(current) = self.current(requester.answer.is_none()).await else {
+            return;
+        };
         let checked = match files {
             Ok(files) => self.check(files, current, false).await,
             Err(refused) => Err(refused),
@@ -76,28 +85,49 @@ impl Reloads {
         let digest = match method {
             Method::InPlace(_) => valid.node.digest,
             Method::NewDaemon => {
-                let result = self.inbox.ask(|answer| Notification::StartNewDaemon(Reason::Trial(answer)));
+                let result = self
+                    .inbox
+                    .ask(|answer| Notification::StartNewDaemon(Reason::Trial(answer)));
                 result.await.map_err(|_| no_answer())??
             }
         };
         Ok((Arc::unwrap_or_clone(valid.node.config), digest))
     }
 
-    /// Reports a refused reload if the disk has other files than those that were `restored` after a crash.
+    /// Reports a refused reload if the disk has other files than those that were `restored` after a
+    /// crash.
     pub(crate) async fn report_other_files(&self, restored: FilesDigest) {
         let _turn = self.turn.lock().await;
-        let Some(files) = self.read().await.ok().filter(|files| files.digest() != restored) else { return };
-        let Some(current @ Ok(_)) = self.current(false).await else { return };
+        let Some(files) = self
+            .read()
+            .await
+            .ok()
+            .filter(|files| files.digest() != restored)
+        else {
+            return;
+        };
+        let Some(current @ Ok(_)) = self.current(false).await else {
+            return;
+        };
         let refused = self.check(files, current, true).await.err().unwrap_or_else(|| {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
-        self.inbox.send(Notification::Reload(Err(refused), Requester { by: "restart".into(), answer: None }));
+        self.inbox.send(Notification::Reload(
+            Err(refused),
+            Requester {
+                by: "restart".into(),
+                answer: None,
+            },
+        ));
     }
 
     /// `None` if the driver is overloaded, or repeats the signal later.
     async fn current(&self, is_signal: bool) -> Option<Current> {
-        self.inbox.ask(|answer| Notification::BeginReload { is_signal, answer }).await.ok()
+        self.inbox
+            .ask(|answer| Notification::BeginReload { is_signal, answer })
+            .await
+            .ok()
     }
 
     async fn check(
@@ -109,10 +139,18 @@ impl Reloads {
         let ((node, in_use), launcher) = (current?, Arc::clone(&self.launcher));
         let check = move || {
             let running = Running::new(&node, in_use.iter().map(Listener::port).collect());
-            // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies the node again.
+            // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies
+            // the node again.
             let valid = validate(&files, |_| Ok(node.identity), Before::Running(&running))?;
             valid.log_warnings();
-            Ok(Box::new(prepare(&node.config, &in_use, &running, valid, &launcher, is_trial)?))
+            Ok(Box::new(prepare(
+                &node.config,
+                &in_use,
+                &running,
+                valid,
+                &launcher,
+                is_trial,
+            )?))
         };
         spawn_blocking(check).await.map_err(|_| no_answer())?
     }
@@ -123,7 +161,8 @@ pub(crate) fn no_answer() -> ErrorReport {
     Failure::new("the daemon is stopping or overloaded", hint).into()
 }
 
-/// Decides how the node applies a configuration, and opens the listeners that are not `in_use`. Those of a trial get no clients.
+/// Decides how the node applies a configuration, and opens the listeners that are not `in_use`.
+/// Those of a trial get no clients.
 fn prepare(
     current: &Config,
     in_use: &BTreeSet<Listener>,
@@ -132,28 +171,47 @@ fn prepare(
     launcher: &Launcher,
     is_trial: bool,
 ) -> Result<Checked, Failure> {
-    let Node { config, identity, .. } = &valid.node;
+    let Node {
+        config, identity, ..
+    } = &valid.node;
     let difference = config::difference(current, config, identity);
     if !difference.needs_restart.is_empty() {
-        let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
+        let options = difference
+            .needs_restart
+            .iter()
+            .map(|option| option.replace('`', ""));
         let changed = options.chain(difference.changed).collect();
-        return Ok(Checked { valid, changed, method: Method::NewDaemon });
+        return Ok(Checked {
+            valid,
+            changed,
+            method: Method::NewDaemon,
+        });
     }
     check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
     let configured: BTreeSet<Listener> = listeners::configured(config).collect();
-    let new = configured.difference(in_use).filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
+    let new = configured
+        .difference(in_use)
+        .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
     // For example, a service listens at one address instead of all.
-    let keeps_port =
-        |closed: &Listener| configured.iter().any(|other| other.address.port() == closed.address.port());
+    let keeps_port = |closed: &Listener| {
+        configured
+            .iter()
+            .any(|other| other.address.port() == closed.address.port())
+    };
     let method = match new
         .map(|new| Ok((*new, new.open(&config.proxy, launcher, !is_trial)?)))
         .collect::<Result<_, Failure>>()
     {
-        // Only sockets of one user can share a port. A new daemon opens them before it changes its user, as this one has.
+        // Only sockets of one user can share a port. A new daemon opens them before it changes its
+        // user, as this one has.
         Err(_) if in_use.difference(&configured).any(keeps_port) => Method::NewDaemon,
         opened => Method::InPlace(opened?),
     };
-    Ok(Checked { valid, changed: difference.changed, method })
+    Ok(Checked {
+        valid,
+        changed: difference.changed,
+        method,
+    })
 }
 
 #[cfg(test)]
@@ -165,7 +223,11 @@ mod tests {
     fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
         let in_use = listeners::configured(current).collect();
         let valid = Valid {
-            node: Node { config: config.into(), identity, digest: String::new() },
+            node: Node {
+                config: config.into(),
+                identity,
+                digest: String::new(),
+            },
             digest: [0; 32],
             files: [0; 32],
             lints: Vec::new(),
@@ -174,15 +236,27 @@ mod tests {
             certificate: None,
             interfaces: Vec::new(),
         };
-        prepare(current, &in_use, &Running::default(), valid, &Launcher::missing(), false)
+        prepare(
+            current,
+            &in_use,
+            &Running::default(),
+            valid,
+            &Launcher::missing(),
+            false,
+        )
     }
 
     #[test]
     fn a_reload_that_closes_a_listener_opens_none() {
-        let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
+        let two_listeners =
+            config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let Ok(Checked { method: Method::InPlace(opened), .. }) = check(&before, after, identity) else {
+        let Ok(Checked {
+            method: Method::InPlace(opened),
+            ..
+        }) = check(&before, after, identity)
+        else {
             panic!("it is not applied in place")
         };
         assert!(opened.is_empty());
@@ -191,8 +265,11 @@ mod tests {
     #[test]
     fn another_name_of_the_cluster_needs_a_new_daemon() {
         let (before, identity, _) = example::started(&config::example());
-        let (after, ..) =
-            example::started(&config::example().replacen("name = \"myweb\"", "name = \"other\"", 1));
+        let (after, ..) = example::started(&config::example().replacen(
+            "name = \"myweb\"",
+            "name = \"other\"",
+            1,
+        ));
         let checked = check(&before, after, identity);
         assert!(
             matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name"])

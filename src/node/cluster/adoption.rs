@@ -1,7 +1,7 @@
 //! The migration from keepalived and back: `chinthe adopt`, and the advertisements of `vip.vrrp`.
 //!
-//! The holder of such a VIP advertises the highest priority, so keepalived stays BACKUP. Received advertisements count only
-//! during an operator's request:
+//! The holder of such a VIP advertises the highest priority, so keepalived stays BACKUP. Received
+//! advertisements count only during an operator's request:
 //!
 //! ```text
 //!   adopt ──> Testing ── keepalived answers ──> Acquiring: add the address, then advertise
@@ -30,7 +30,8 @@ use chinthe_wire::vip_id;
 /// keepalived has to answer this often. One answer could be a regular advertisement.
 const TESTS: u32 = 3;
 const ANSWER_TIME: Duration = Duration::from_millis(200);
-/// For all other steps. Longer than keepalived's usual intervals, so that an error can name the difference.
+/// For all other steps. Longer than keepalived's usual intervals, so that an error can name the
+/// difference.
 const STEP_TIME: Duration = Duration::from_millis(2500);
 const RETRY_TIME: Duration = Duration::from_secs(1);
 
@@ -79,7 +80,10 @@ impl Router {
         }
         if self.opening.is_none() {
             let (vip, launcher) = (vip.to_owned(), Arc::clone(launcher));
-            match thread::Builder::new().name("vrrp".into()).spawn(move || launcher.open_vrrp(&vip)) {
+            match thread::Builder::new()
+                .name("vrrp".into())
+                .spawn(move || launcher.open_vrrp(&vip))
+            {
                 Ok(thread) => self.opening = Some(thread),
                 Err(error) => return Some(Err(error)),
             }
@@ -95,7 +99,11 @@ impl Router {
 
     /// The interface may have been replaced, so another socket follows.
     fn fail(&mut self, error: String, now: Time) {
-        if self.failure.as_ref().is_none_or(|(_, before)| *before != error) {
+        if self
+            .failure
+            .as_ref()
+            .is_none_or(|(_, before)| *before != error)
+        {
             tracing::warn!(error, "can't send VRRP advertisements");
         }
         (self.socket, self.failure) = (None, Some((now, error)));
@@ -103,13 +111,18 @@ impl Router {
 
     fn resign(&mut self, now: Time) {
         self.read();
-        // A difference still counts: keepalived may send nothing more while it receives advertisements that it refuses.
+        // A difference still counts: keepalived may send nothing more while it receives
+        // advertisements that it refuses.
         (self.received, self.advertise_at) = (self.received.filter(Result::is_err), None);
         self.send(RESIGNED, now);
     }
 
     fn read(&mut self) {
-        self.received = self.socket.as_ref().and_then(VrrpSocket::receive).or(self.received);
+        self.received = self
+            .socket
+            .as_ref()
+            .and_then(VrrpSocket::receive)
+            .or(self.received);
     }
 }
 
@@ -124,10 +137,13 @@ impl Adoption {
         now: Time,
     ) -> Vec<Input> {
         let vips = match self.check(&request, core, config, now) {
-            Ok(vips) if request.undo || vips.iter().any(|vip| core.holder(*vip, now).is_none()) => vips,
+            Ok(vips) if request.undo || vips.iter().any(|vip| core.holder(*vip, now).is_none()) => {
+                vips
+            }
             outcome => {
                 // Fails if the client has closed its connection.
-                let _ = answer.send(outcome.map(|_| format!("chinthe holds `{}` already", request.vip)));
+                let _ = answer
+                    .send(outcome.map(|_| format!("chinthe holds `{}` already", request.vip)));
                 return Vec::new();
             }
         };
@@ -136,9 +152,21 @@ impl Adoption {
         } else {
             (Step::Testing { number: 1 }, ANSWER_TIME)
         };
-        let inputs = vips.iter().map(|&vip| Input::Offer { vip, is_offered: request.undo }).collect();
+        let inputs = vips
+            .iter()
+            .map(|&vip| Input::Offer {
+                vip,
+                is_offered: request.undo,
+            })
+            .collect();
         self.routers_of(&vips).for_each(|router| router.resign(now));
-        self.request = Some(Request { name: request.vip, vips, step, ends_at: now + time, answer });
+        self.request = Some(Request {
+            name: request.vip,
+            vips,
+            step,
+            ends_at: now + time,
+            answer,
+        });
         inputs
     }
 
@@ -152,12 +180,14 @@ impl Adoption {
     ) -> Result<Vec<VipId>, ErrorReport> {
         let name = &request.vip;
         let Some(vip) = config.vips.iter().find(|vip| vip.name == *name) else {
-            return refusal(&format!("there is no VIP `{name}`"), "`chinthe status` lists the VIPs");
+            return refusal(
+                &format!("there is no VIP `{name}`"),
+                "`chinthe status` lists the VIPs",
+            );
         };
         let id = vip_id(name);
         if vip.vrrp.is_none() {
-            let hint =
-                "`chinthe import` writes this line as a comment: remove its `#`, then `chinthe reload`";
+            let hint = "`chinthe import` writes this line as a comment: remove its `#`, then `chinthe reload`";
             return refusal(&format!("`{name}` has no `vrrp`"), hint);
         }
         if vip.probe == ProbeMethod::Timeout {
@@ -165,13 +195,31 @@ impl Adoption {
             return refusal(&format!("`{name}` has `probe = \"none\"`"), hint);
         }
         if self.request.is_some() {
-            return refusal("another `chinthe adopt` is running", "try again in a few seconds");
+            return refusal(
+                "another `chinthe adopt` is running",
+                "try again in a few seconds",
+            );
         }
-        if let Some(Router { socket: None, failure: Some((_, error)), .. }) = self.routers.get(&id) {
-            return refusal(&format!("can't send VRRP advertisements: {error}"), "see `chinthe doctor`");
+        if let Some(Router {
+            socket: None,
+            failure: Some((_, error)),
+            ..
+        }) = self.routers.get(&id)
+        {
+            return refusal(
+                &format!("can't send VRRP advertisements: {error}"),
+                "see `chinthe doctor`",
+            );
         }
-        if self.routers.values().any(|router| router.opening.is_some() && router.failure.is_none()) {
-            return refusal("the socket for VRRP is not open yet", "try again in a few seconds");
+        if self
+            .routers
+            .values()
+            .any(|router| router.opening.is_some() && router.failure.is_none())
+        {
+            return refusal(
+                "the socket for VRRP is not open yet",
+                "try again in a few seconds",
+            );
         }
         if core.obstacle_to(id).is_some() {
             return refusal(
@@ -180,7 +228,10 @@ impl Adoption {
             );
         }
         if request.undo && !is_held_here(core, id) {
-            return refusal(&format!("this node does not hold `{name}`"), "run the command on the holder");
+            return refusal(
+                &format!("this node does not hold `{name}`"),
+                "run the command on the holder",
+            );
         }
         if request.undo
             && let Some((_, other, _)) = core.members().candidates(id, now).next()
@@ -190,7 +241,10 @@ impl Adoption {
                 "first stop or drain all other chinthe nodes",
             );
         }
-        let group = config.vips.iter().filter(|other| other.elected_as() == vip.elected_as());
+        let group = config
+            .vips
+            .iter()
+            .filter(|other| other.elected_as() == vip.elected_as());
         Ok(group.map(|vip| vip.id).collect())
     }
 
@@ -199,12 +253,20 @@ impl Adoption {
         let mut before = std::mem::take(&mut self.routers);
         for vip in &node.config.vips {
             let Some(vrrp) = &vip.vrrp else { continue };
-            let interface = vrrp.interface.as_ref().or(vip.interface.on(&node.identity.name));
+            let interface = vrrp
+                .interface
+                .as_ref()
+                .or(vip.interface.on(&node.identity.name));
             let Some(interface) = interface else { continue };
             let id = vip.id;
             let mut router = before.remove(&id).unwrap_or_default();
-            router.socket.take_if(|socket| !socket.is_for(vrrp, interface));
-            let is_due = router.failure.as_ref().is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);
+            router
+                .socket
+                .take_if(|socket| !socket.is_for(vrrp, interface));
+            let is_due = router
+                .failure
+                .as_ref()
+                .is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);
             if router.socket.is_none()
                 && is_due
                 && let Some(opened) = router.open(&vip.name, launcher)
@@ -218,10 +280,14 @@ impl Adoption {
         }
     }
 
-    /// Sends the advertisements that are due, and continues a request. The control loop runs often enough for both.
+    /// Sends the advertisements that are due, and continues a request. The control loop runs often
+    /// enough for both.
     pub(crate) fn update(&mut self, core: &Core, now: Time) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
-            let request = self.request.as_ref().filter(|request| request.vips.contains(vip));
+            let request = self
+                .request
+                .as_ref()
+                .filter(|request| request.vips.contains(vip));
             let is_master = match request.map(|request| request.step) {
                 Some(Step::Displacing) => true,
                 Some(Step::Offering) => false,
@@ -230,7 +296,11 @@ impl Adoption {
             if !is_master {
                 // Without a successor, keepalived should not wait for three intervals.
                 if router.advertise_at.take().is_some()
-                    && core.members().holders_and_candidates(*vip, now).next().is_none()
+                    && core
+                        .members()
+                        .holders_and_candidates(*vip, now)
+                        .next()
+                        .is_none()
                 {
                     router.resign(now);
                 }
@@ -239,24 +309,49 @@ impl Adoption {
                 router.advertise_at = router.socket.as_ref().map(|socket| now + socket.interval());
             }
         }
-        let Some(mut request) = self.request.take() else { return Vec::new() };
+        let Some(mut request) = self.request.take() else {
+            return Vec::new();
+        };
         let step = request.step;
         if let Some(result) = self.advance(&mut request, core, now) {
             // Fails if the client has closed its connection.
             let _ = request.answer.send(result);
-            return request.vips.into_iter().map(|vip| Input::Offer { vip, is_offered: false }).collect();
+            return request
+                .vips
+                .into_iter()
+                .map(|vip| Input::Offer {
+                    vip,
+                    is_offered: false,
+                })
+                .collect();
         }
         let request = self.request.insert(request);
         let has_passed_tests = request.step == Step::Acquiring && step != Step::Acquiring;
-        request.vips.iter().filter(|_| has_passed_tests).map(|vip| Input::Adopt(*vip)).collect()
+        request
+            .vips
+            .iter()
+            .filter(|_| has_passed_tests)
+            .map(|vip| Input::Adopt(*vip))
+            .collect()
     }
 
     /// Returns the result when the request has ended.
     fn advance(&mut self, request: &mut Request, core: &Core, now: Time) -> Option<AdoptResult> {
-        let Request { name, vips, step, ends_at, .. } = request;
+        let Request {
+            name,
+            vips,
+            step,
+            ends_at,
+            ..
+        } = request;
         self.routers_of(vips).for_each(Router::read);
-        let is_answered = self.routers_of(vips).all(|router| router.received == Some(Ok(())));
-        let held = vips.iter().filter(|vip| core.holder(**vip, now).is_some()).count();
+        let is_answered = self
+            .routers_of(vips)
+            .all(|router| router.received == Some(Ok(())));
+        let held = vips
+            .iter()
+            .filter(|vip| core.holder(**vip, now).is_some())
+            .count();
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
             Step::Testing { number: TESTS } if is_answered => {
@@ -274,19 +369,31 @@ impl Adoption {
                     "chinthe holds `{name}`, after a short gap without a holder; {next}"
                 )));
             }
-            Step::Offering if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip)) => {
-                return Some(Ok(format!("keepalived holds `{name}`; you can stop chinthe now")));
+            Step::Offering
+                if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip)) =>
+            {
+                return Some(Ok(format!(
+                    "keepalived holds `{name}`; you can stop chinthe now"
+                )));
             }
             _ if now < *ends_at => {}
             Step::Testing { .. } => (*step, *ends_at) = (Step::Displacing, now + STEP_TIME),
             Step::Acquiring => {
-                return Some(refusal(&format!("this node could not acquire `{name}`"), "see its log"));
+                return Some(refusal(
+                    &format!("this node could not acquire `{name}`"),
+                    "see its log",
+                ));
             }
             Step::Displacing => {
-                let reason = self.routers_of(vips).find_map(|router| router.received?.err());
+                let reason = self
+                    .routers_of(vips)
+                    .find_map(|router| router.received?.err());
                 let reason = reason.unwrap_or("it does not react to this node's advertisements");
                 let hint = "compare `vrrp` with keepalived.conf, and allow IP protocol 112 between the nodes";
-                return Some(refusal(&format!("keepalived keeps `{name}`: {reason}"), hint));
+                return Some(refusal(
+                    &format!("keepalived keeps `{name}`: {reason}"),
+                    hint,
+                ));
             }
             Step::Offering => {
                 let hint = "start keepalived on another node, and wait until its state is BACKUP";
@@ -297,7 +404,10 @@ impl Adoption {
     }
 
     fn routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut Router> {
-        self.routers.iter_mut().filter(|(vip, _)| vips.contains(vip)).map(|(_, router)| router)
+        self.routers
+            .iter_mut()
+            .filter(|(vip, _)| vips.contains(vip))
+            .map(|(_, router)| router)
     }
 }
 

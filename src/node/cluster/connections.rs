@@ -1,4 +1,5 @@
-//! The numbers of connections that the nodes send each other, so that each status can show those of the cluster.
+//! The numbers of connections that the nodes send each other, so that each status can show those of
+//! the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,12 +10,14 @@ use chinthe_proxy::Counters;
 
 const KEY: &str = "work/";
 const SLOTS: usize = 16;
-/// An entry has about 22 bytes, so the slots have room for some 3,000 services and backends with connections.
+/// An entry has about 22 bytes, so the slots have room for some 3,000 services and backends with
+/// connections.
 const FULL_SLOT: usize = 4200;
 /// The numbers change all the time, so a node publishes them only this often.
 const INTERVAL: Duration = Duration::from_millis(900);
 
-/// A node's connections by the id of a service or backend: those that are open, and all since its start.
+/// A node's connections by the id of a service or backend: those that are open, and all since its
+/// start.
 pub(crate) type Connections = BTreeMap<u64, (u64, u64)>;
 
 /// The values that this node publishes.
@@ -28,28 +31,53 @@ impl OwnConnections {
     /// All slots. Those that are not needed are empty; backends that don't fit are left out.
     pub(crate) fn values(&mut self, counters: &Counters, now: Time) -> Vec<(String, String)> {
         if now >= self.due_at {
-            *self = Self { due_at: now + INTERVAL, ..Self::default() };
-            let services =
-                counters.services.iter().map(|(id, counted)| (id.0, counted.active, counted.connections));
-            let backends = counters.backends.iter().map(|(id, counted)| (id.0, counted.active, 0));
-            for (id, open, total) in services.chain(backends).filter(|(_, open, total)| open + total > 0) {
-                let Some(slot) = self.slots.iter_mut().find(|slot| slot.len() < FULL_SLOT) else { break };
+            *self = Self {
+                due_at: now + INTERVAL,
+                ..Self::default()
+            };
+            let services = counters
+                .services
+                .iter()
+                .map(|(id, counted)| (id.0, counted.active, counted.connections));
+            let backends = counters
+                .backends
+                .iter()
+                .map(|(id, counted)| (id.0, counted.active, 0));
+            for (id, open, total) in services
+                .chain(backends)
+                .filter(|(_, open, total)| open + total > 0)
+            {
+                let Some(slot) = self.slots.iter_mut().find(|slot| slot.len() < FULL_SLOT) else {
+                    break;
+                };
                 write!(slot, "{id:x}:{open}:{total};").expect("a String accepts all text");
             }
         }
-        self.slots.iter().enumerate().map(|(slot, value)| (format!("{KEY}{slot}"), value.clone())).collect()
+        self.slots
+            .iter()
+            .enumerate()
+            .map(|(slot, value)| (format!("{KEY}{slot}"), value.clone()))
+            .collect()
     }
 }
 
 /// The connections that another node has published.
 pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
-    let slots = values.range(KEY.to_owned()..).take_while(|(key, _)| key.starts_with(KEY));
+    let slots = values
+        .range(KEY.to_owned()..)
+        .take_while(|(key, _)| key.starts_with(KEY));
     let parse_entry = |entry: &str| {
         let mut parts = entry.split(':');
         let id = u64::from_str_radix(parts.next()?, 16).ok()?;
-        Some((id, (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?)))
+        Some((
+            id,
+            (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?),
+        ))
     };
-    slots.flat_map(|(_, value)| value.split(';')).filter_map(parse_entry).collect()
+    slots
+        .flat_map(|(_, value)| value.split(';'))
+        .filter_map(parse_entry)
+        .collect()
 }
 
 #[cfg(test)]
@@ -62,12 +90,23 @@ mod tests {
     fn the_connections_of_many_backends_fit_into_gossip_and_change_once_a_second() {
         let (mut counters, mut own) = (Counters::default(), OwnConnections::default());
         for id in 0..300 {
-            counters.backends.entry(BackendId(u64::MAX - id)).or_default().active = 1000 + id;
+            counters
+                .backends
+                .entry(BackendId(u64::MAX - id))
+                .or_default()
+                .active = 1000 + id;
         }
         let values: BTreeMap<_, _> = own.values(&counters, Time::ZERO).into_iter().collect();
         assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH));
-        assert_eq!((parse(&values).len(), parse(&values)[&u64::MAX]), (300, (1000, 0)));
-        let mut count = |now| parse(&own.values(&Counters::default(), now).into_iter().collect()).len();
-        assert_eq!([Time::ZERO, Time::ZERO + INTERVAL].map(&mut count), [300, 0]);
+        assert_eq!(
+            (parse(&values).len(), parse(&values)[&u64::MAX]),
+            (300, (1000, 0))
+        );
+        let mut count =
+            |now| parse(&own.values(&Counters::default(), now).into_iter().collect()).len();
+        assert_eq!(
+            [Time::ZERO, Time::ZERO + INTERVAL].map(&mut count),
+            [300, 0]
+        );
     }
 }

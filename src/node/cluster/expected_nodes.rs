@@ -13,12 +13,14 @@ use chinthe_report::status::Peer;
 pub(crate) struct ExpectedNodes {
     /// The latest addresses of each seed that is a name.
     resolved: BTreeMap<String, Vec<IpAddr>>,
-    /// The addresses of named nodes that have left in an orderly way. The core forgets them after a minute.
+    /// The addresses of named nodes that have left in an orderly way. The core forgets them after a
+    /// minute.
     pub(crate) left: BTreeSet<IpAddr>,
     pub(crate) edits: Edits,
 }
 
-/// What operators have changed in the configuration's list of nodes. Each node has its possible addresses.
+/// What operators have changed in the configuration's list of nodes. Each node has its possible
+/// addresses.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(crate) struct Edits {
     /// The latest list; `None` before the first one.
@@ -31,11 +33,17 @@ impl Edits {
     fn update(&mut self, named: BTreeMap<String, Vec<IpAddr>>, alive: &[IpAddr]) {
         if let Some(before) = &self.named {
             let all = before.iter().chain(&named);
-            let changed = all.filter(|(name, _)| before.contains_key(*name) != named.contains_key(*name));
-            self.changed.extend(changed.map(|(name, addresses)| (name.clone(), addresses.clone())));
+            let changed =
+                all.filter(|(name, _)| before.contains_key(*name) != named.contains_key(*name));
+            self.changed
+                .extend(changed.map(|(name, addresses)| (name.clone(), addresses.clone())));
         }
         self.changed.retain(|name, addresses| {
-            !named.get(name).unwrap_or(addresses).iter().any(|address| alive.contains(address))
+            !named
+                .get(name)
+                .unwrap_or(addresses)
+                .iter()
+                .any(|address| alive.contains(address))
         });
         self.named = Some(named);
     }
@@ -47,13 +55,16 @@ impl Edits {
 
     /// Whether the node at this address was removed from the configuration after its end.
     pub(crate) fn is_removed(&self, address: IpAddr) -> bool {
-        let has = |nodes: &BTreeMap<_, Vec<_>>| nodes.values().any(|addresses| addresses.contains(&address));
+        let has = |nodes: &BTreeMap<_, Vec<_>>| {
+            nodes.values().any(|addresses| addresses.contains(&address))
+        };
         has(&self.changed) && !self.named.as_ref().is_some_and(has)
     }
 }
 
 impl ExpectedNodes {
-    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay. True if they have changed.
+    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay. True
+    /// if they have changed.
     pub(crate) fn resolve(&mut self, seed: String, addresses: Vec<IpAddr>) -> bool {
         !addresses.is_empty() && self.resolved.insert(seed, addresses.clone()) != Some(addresses)
     }
@@ -66,10 +77,20 @@ impl ExpectedNodes {
     /// Records which nodes have left, and which ones the configuration has gained or lost.
     pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
         self.resolved.retain(|name, _| {
-            config.cluster.seeds.iter().any(|seed| matches!(seed, Endpoint::Name(seed, _) if seed == name))
+            config
+                .cluster
+                .seeds
+                .iter()
+                .any(|seed| matches!(seed, Endpoint::Name(seed, _) if seed == name))
         });
-        let named = self.named(config).map(|(peer, addresses)| (peer.name, addresses)).collect();
-        let alive = core.members().alive_or_suspect(now).map(|(_, member)| member.address());
+        let named = self
+            .named(config)
+            .map(|(peer, addresses)| (peer.name, addresses))
+            .collect();
+        let alive = core
+            .members()
+            .alive_or_suspect(now)
+            .map(|(_, member)| member.address());
         self.edits.update(named, &alive.collect::<Vec<_>>());
         for (_, member) in core.members().iter() {
             if member.state(now) == MemberState::Left {
@@ -79,7 +100,10 @@ impl ExpectedNodes {
             }
         }
         if !self.left.is_empty() {
-            let named: BTreeSet<IpAddr> = self.named(config).flat_map(|(_, addresses)| addresses).collect();
+            let named: BTreeSet<IpAddr> = self
+                .named(config)
+                .flat_map(|(_, addresses)| addresses)
+                .collect();
             self.left.retain(|address| named.contains(address));
         }
     }
@@ -89,14 +113,21 @@ impl ExpectedNodes {
         let is_known = |address: &IpAddr| {
             *address == identity.address
                 || self.left.contains(address)
-                || core.members().iter().any(|(_, member)| member.address() == *address)
+                || core
+                    .members()
+                    .iter()
+                    .any(|(_, member)| member.address() == *address)
         };
-        // A name server can fail while the node is well, and a node can have moved to another address.
+        // A name server can fail while the node is well, and a node can have moved to another
+        // address.
         let has_known_name = |peer: &Peer| {
             let host = peer.name.split('.').next().unwrap_or_default();
             let mut names = core.members().iter().map(|(_, member)| member.name());
             [&*peer.name, host].contains(&&*identity.name)
-                || self.addresses_of(&peer.name).iter().any(IpAddr::is_loopback)
+                || self
+                    .addresses_of(&peer.name)
+                    .iter()
+                    .any(IpAddr::is_loopback)
                 || names.any(|name| name == peer.name || name == host)
         };
         let missing = self
@@ -105,37 +136,70 @@ impl ExpectedNodes {
         missing.map(|(peer, _)| peer).collect()
     }
 
-    /// The addresses and names by which the configuration lists the node that has this address or host name.
+    /// The addresses and names by which the configuration lists the node that has this address or
+    /// host name.
     pub(crate) fn hosts_of(&self, node: &str, config: &Config) -> Vec<String> {
-        let resolves_to_node =
-            |host: &str| node.parse().is_ok_and(|ip| self.addresses_of(host).contains(&ip));
-        config.cluster.hosts().filter(|host| host == node || resolves_to_node(host)).collect()
+        let resolves_to_node = |host: &str| {
+            node.parse()
+                .is_ok_and(|ip| self.addresses_of(host).contains(&ip))
+        };
+        config
+            .cluster
+            .hosts()
+            .filter(|host| host == node || resolves_to_node(host))
+            .collect()
     }
 
     /// What the configuration calls the node at an address.
     pub(crate) fn peer(&self, address: IpAddr, config: &Config) -> Peer {
-        let named = self.named(config).find(|(_, addresses)| addresses.contains(&address));
-        named.map_or_else(|| Peer { name: address.to_string(), address: None }, |(peer, _)| peer)
+        let named = self
+            .named(config)
+            .find(|(_, addresses)| addresses.contains(&address));
+        named.map_or_else(
+            || Peer {
+                name: address.to_string(),
+                address: None,
+            },
+            |(peer, _)| peer,
+        )
     }
 
-    /// The nodes of `[cluster.nodes]`, then the seeds that are not among them, with the possible addresses of each.
+    /// The nodes of `[cluster.nodes]`, then the seeds that are not among them, with the possible
+    /// addresses of each.
     fn named(&self, config: &Config) -> impl Iterator<Item = (Peer, Vec<IpAddr>)> {
         let nodes = &config.cluster.nodes;
         let named = nodes.iter().map(|(name, address)| {
-            (Peer { name: name.clone(), address: Some(address.to_string()) }, vec![*address])
+            (
+                Peer {
+                    name: name.clone(),
+                    address: Some(address.to_string()),
+                },
+                vec![*address],
+            )
         });
         let seeds = config.cluster.seeds.iter().map(|seed| match seed {
             Endpoint::Address(address) => {
-                let peer = Peer { name: address.ip().to_string(), address: None };
+                let peer = Peer {
+                    name: address.ip().to_string(),
+                    address: None,
+                };
                 (peer, vec![address.ip()])
             }
             Endpoint::Name(name, _) | Endpoint::Service(name) => {
                 let addresses = self.addresses_of(name);
-                (Peer { name: name.clone(), address: addresses.first().map(ToString::to_string) }, addresses)
+                (
+                    Peer {
+                        name: name.clone(),
+                        address: addresses.first().map(ToString::to_string),
+                    },
+                    addresses,
+                )
             }
         });
         let is_other = |(_, addresses): &(Peer, Vec<IpAddr>)| {
-            !addresses.iter().any(|address| nodes.values().any(|node| node == address))
+            !addresses
+                .iter()
+                .any(|address| nodes.values().any(|node| node == address))
         };
         named.chain(seeds.filter(is_other))
     }
@@ -148,8 +212,13 @@ mod tests {
 
     /// The names of the nodes that ha1 misses, without any member.
     fn missing(cluster: &str, expected: &ExpectedNodes) -> Vec<String> {
-        let (config, identity, core) = example::started(&format!("[cluster]\nname = 'myweb'\n{cluster}"));
-        expected.missing(&core, &config, &identity).iter().map(ToString::to_string).collect()
+        let (config, identity, core) =
+            example::started(&format!("[cluster]\nname = 'myweb'\n{cluster}"));
+        expected
+            .missing(&core, &config, &identity)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -158,7 +227,10 @@ mod tests {
                        nodes = { ha1 = '192.168.56.21', ha2 = '192.168.56.22' }\n";
         let mut expected = ExpectedNodes::default();
         let ha2 = "`ha2` (192.168.56.22)";
-        assert_eq!(missing(cluster, &expected), [ha2, "`192.168.56.23`", "`ha4.example`"]);
+        assert_eq!(
+            missing(cluster, &expected),
+            [ha2, "`192.168.56.23`", "`ha4.example`"]
+        );
         expected.resolve("ha4.example".into(), vec!["192.168.56.24".parse().unwrap()]);
         expected.resolve("ha4.example".into(), Vec::new());
         assert_eq!(
@@ -167,7 +239,11 @@ mod tests {
             "the last address counts"
         );
         expected.left.insert("192.168.56.23".parse().unwrap());
-        assert_eq!(missing(cluster, &expected).len(), 2, "a node that has left is not missing");
+        assert_eq!(
+            missing(cluster, &expected).len(),
+            2,
+            "a node that has left is not missing"
+        );
     }
 
     #[test]
@@ -176,11 +252,17 @@ mod tests {
         let both = BTreeMap::from([("ha2".to_owned(), vec![ha2]), ("ha3".to_owned(), vec![ha3])]);
         let mut edits = Edits::default();
         edits.update(both.clone(), &[]);
-        let peer = Peer { name: "ha3".into(), address: None };
+        let peer = Peer {
+            name: "ha3".into(),
+            address: None,
+        };
         assert!(!edits.is_added(&peer), "it was named from the start");
         edits.update(BTreeMap::new(), &[ha2]);
         edits.update(BTreeMap::new(), &[]);
-        assert_eq!([ha2, ha3].map(|address| edits.is_removed(address)), [false, true]);
+        assert_eq!(
+            [ha2, ha3].map(|address| edits.is_removed(address)),
+            [false, true]
+        );
         edits.update(both.clone(), &[]);
         assert!(edits.is_added(&peer) && !edits.is_removed(ha3));
         edits.update(both, &[ha3]);
@@ -193,8 +275,16 @@ mod tests {
         let addresses = ["192.168.56.21", "192.168.56.22"].map(|address| address.parse().unwrap());
         expected.resolve("lb.example".into(), addresses.into());
         assert_eq!(missing("seeds = ['lb.example']", &expected), [""; 0]);
-        assert_eq!(missing("seeds = ['ha1.example']", &expected), [""; 0], "its name is this node's");
+        assert_eq!(
+            missing("seeds = ['ha1.example']", &expected),
+            [""; 0],
+            "its name is this node's"
+        );
         expected.resolve("box7".into(), vec!["127.0.1.1".parse().unwrap()]);
-        assert_eq!(missing("seeds = ['box7']", &expected), [""; 0], "a loopback address means this node");
+        assert_eq!(
+            missing("seeds = ['box7']", &expected),
+            [""; 0],
+            "a loopback address means this node"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What this node exchanges with other nodes beside the election: gossip, and the VRRP of a migration.
+//! What this node exchanges with other nodes beside the election: gossip, and the VRRP of a
+//! migration.
 
 pub(crate) mod adoption;
 pub(crate) mod connections;

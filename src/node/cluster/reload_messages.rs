@@ -38,7 +38,8 @@ pub(crate) struct Answer {
 pub(crate) struct View {
     /// The digest of this node's running configuration.
     pub(crate) digest: String,
-    /// The other members that have not left and were not removed, by name. Missing nodes of the configuration count as dead.
+    /// The other members that have not left and were not removed, by name. Missing nodes of the
+    /// configuration count as dead.
     pub(crate) members: BTreeMap<String, Member>,
 }
 

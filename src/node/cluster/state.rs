@@ -1,7 +1,8 @@
-//! The state that members share by gossip: the values that this node publishes, and the values of the others.
+//! The state that members share by gossip: the values that this node publishes, and the values of
+//! the others.
 //!
-//! Gossip distributes state that may arrive late: health views, operator overrides, reload requests, addresses. No
-//! takeover depends on it.
+//! Gossip distributes state that may arrive late: health views, operator overrides, reload
+//! requests, addresses. No takeover depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +42,8 @@ pub(crate) struct MemberValues {
     problems: BTreeMap<String, Vec<ProblemText>>,
 }
 
-/// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
+/// Each other member's results of the checks, in the file's order. Members with another
+/// configuration are missing.
 pub(crate) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
 
 /// What the driver has to do after new values have arrived.
@@ -58,20 +60,28 @@ pub(crate) struct Changes {
 impl ClusterState {
     /// The address of each node's admin server as text, by name. This node always stays listed.
     pub(crate) fn scrape_targets(&self, node: &Node) -> BTreeMap<String, String> {
-        let mut targets =
-            self.scrape_targets.addresses(|address| self.expected_nodes.edits.is_removed(address));
-        targets.extend(own_address(node).map(|address| (node.identity.name.clone(), address.to_string())));
+        let mut targets = self
+            .scrape_targets
+            .addresses(|address| self.expected_nodes.edits.is_removed(address));
+        targets.extend(
+            own_address(node).map(|address| (node.identity.name.clone(), address.to_string())),
+        );
         targets
     }
 
     /// Stores the values of the other members.
-    pub(crate) fn update(&mut self, directory: Directory, node: &Node, clocks: Clocks<'_>) -> Changes {
+    pub(crate) fn update(
+        &mut self,
+        directory: Directory,
+        node: &Node,
+        clocks: Clocks<'_>,
+    ) -> Changes {
         self.directory = Arc::new(directory);
         self.apply_directory(node, clocks)
     }
 
-    /// Applies the stored values to another configuration. The core has dropped all health views, and other members
-    /// may have the same configuration now.
+    /// Applies the stored values to another configuration. The core has dropped all health views,
+    /// and other members may have the same configuration now.
     pub(crate) fn reload(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
         self.health_views.clear();
         self.apply_directory(node, clocks)
@@ -84,34 +94,55 @@ impl ClusterState {
         let (mut changes, mut others) = (Changes::default(), MemberValues::default());
         for (name, entry) in &directory.members {
             let member = member_id(name);
-            // A member that has left may have published overrides that no other node had received before.
+            // A member that has left may have published overrides that no other node had received
+            // before.
             let overrides = gossip_keys::overrides(&entry.values, clocks);
-            changes.inputs.extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
+            changes
+                .inputs
+                .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
             if entry.has_left() {
                 changes.left.push(entry.address.ip());
                 continue;
             }
             let results = gossip_keys::check_results(&entry.values, config, digest);
-            others.check_results.extend(results.map(|results| (member, results)));
+            others
+                .check_results
+                .extend(results.map(|results| (member, results)));
             if entry.live {
                 changes.live.push(entry.address);
             }
-            others.problems.insert(name.clone(), gossip_keys::problems(&entry.values));
-            others.secret_ids.insert(name.clone(), gossip_keys::secret_ids(&entry.values));
+            others
+                .problems
+                .insert(name.clone(), gossip_keys::problems(&entry.values));
+            others
+                .secret_ids
+                .insert(name.clone(), gossip_keys::secret_ids(&entry.values));
             let request = gossip_keys::parse_reload_request(&entry.values);
-            changes.reload_requests.extend(request.map(|request| (name.clone(), request)));
-            changes.inputs.extend(self.update_health_views(member, entry, node));
+            changes
+                .reload_requests
+                .extend(request.map(|request| (name.clone(), request)));
+            changes
+                .inputs
+                .extend(self.update_health_views(member, entry, node));
         }
         self.others = others;
-        let present: BTreeSet<MemberId> = directory.members.keys().map(|name| member_id(name)).collect();
-        self.health_views.retain(|member, _| present.contains(member));
+        let present: BTreeSet<MemberId> = directory
+            .members
+            .keys()
+            .map(|name| member_id(name))
+            .collect();
+        self.health_views
+            .retain(|member, _| present.contains(member));
         changes
     }
 
     /// The health views of a member that differ from before.
     fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
         let before = self.health_views.get(&member);
-        let views = match (gossip_keys::health_views(&entry.values, &node.config, &node.digest), before) {
+        let views = match (
+            gossip_keys::health_views(&entry.values, &node.config, &node.digest),
+            before,
+        ) {
             (Some(views), _) => views,
             // The member has another configuration now: its earlier views are no longer valid.
             (None, Some(before)) => vec![Verdict::Unknown; before.len()],
@@ -135,17 +166,23 @@ impl ClusterState {
         inputs
     }
 
-    /// Removes the health views of a member that the core has removed. If the member comes back, they count as new.
+    /// Removes the health views of a member that the core has removed. If the member comes back,
+    /// they count as new.
     pub(crate) fn remove_member(&mut self, member: MemberId) {
         self.health_views.remove(&member);
     }
 
-    /// True once, when the values of all live members have arrived. A starting node then knows the overrides.
+    /// True once, when the values of all live members have arrived. A starting node then knows the
+    /// overrides.
     pub(crate) fn becomes_synced(&mut self, core: &Core, now: Time) -> bool {
         if self.is_synced {
             return false;
         }
-        let published = self.directory.members.iter().filter(|(_, entry)| entry.values.contains_key(STATE));
+        let published = self
+            .directory
+            .members
+            .iter()
+            .filter(|(_, entry)| entry.values.contains_key(STATE));
         let received: BTreeSet<MemberId> = published.map(|(name, _)| member_id(name)).collect();
         let mut live = core.members().alive(now).peekable();
         self.is_synced = live.peek().is_some() && live.all(|(id, _)| received.contains(&id));
@@ -159,29 +196,53 @@ impl ClusterState {
             member.state(now) != MemberState::Left && !expected.edits.is_removed(member.address())
         });
         let members = members.map(|(_, member)| {
-            let values = self.directory.members.get(member.name()).map(|entry| &entry.values);
+            let values = self
+                .directory
+                .members
+                .get(member.name())
+                .map(|entry| &entry.values);
             let view = Member {
                 is_dead: member.state(now) == MemberState::Dead,
                 hosts: expected.hosts_of(&member.address().to_string(), &node.config),
-                has_same_config: values.is_none_or(|values| gossip_keys::has_digest(values, &node.digest)),
-                answer: values
-                    .and_then(|values| gossip_keys::parse_reload_answer(values, &node.identity.name)),
+                has_same_config: values
+                    .is_none_or(|values| gossip_keys::has_digest(values, &node.digest)),
+                answer: values.and_then(|values| {
+                    gossip_keys::parse_reload_answer(values, &node.identity.name)
+                }),
             };
             (member.name().to_owned(), view)
         });
-        let missing = expected.missing(core, &node.config, &node.identity).into_iter().map(|peer| {
-            let hosts = expected.hosts_of(peer.address.as_ref().unwrap_or(&peer.name), &node.config);
-            (peer.name, Member { is_dead: true, hosts, has_same_config: true, answer: None })
-        });
-        View { digest: node.digest.clone(), members: members.chain(missing).collect() }
+        let missing = expected
+            .missing(core, &node.config, &node.identity)
+            .into_iter()
+            .map(|peer| {
+                let hosts =
+                    expected.hosts_of(peer.address.as_ref().unwrap_or(&peer.name), &node.config);
+                (
+                    peer.name,
+                    Member {
+                        is_dead: true,
+                        hosts,
+                        has_same_config: true,
+                        answer: None,
+                    },
+                )
+            });
+        View {
+            digest: node.digest.clone(),
+            members: members.chain(missing).collect(),
+        }
     }
 
     /// The sum of the connections of the other members that are present.
     pub(crate) fn connections(&self, core: &Core, now: Time) -> Connections {
         let mut sums = Connections::new();
         for (_, member) in core.members().alive_or_suspect(now) {
-            let published =
-                self.directory.members.get(member.name()).map(|entry| connections::parse(&entry.values));
+            let published = self
+                .directory
+                .members
+                .get(member.name())
+                .map(|entry| connections::parse(&entry.values));
             for (id, (open, total)) in published.unwrap_or_default() {
                 let sum = sums.entry(id).or_default();
                 *sum = (sum.0.saturating_add(open), sum.1.saturating_add(total));
@@ -192,11 +253,22 @@ impl ClusterState {
 
     /// The problems that the present members see, each with the member's name.
     pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, ProblemText)> {
-        let is_present =
-            |name: &str| core.members().get(member_id(name)).is_some_and(|member| member.is_present(now));
-        let present = self.others.problems.iter().filter(|(name, _)| is_present(name));
+        let is_present = |name: &str| {
+            core.members()
+                .get(member_id(name))
+                .is_some_and(|member| member.is_present(now))
+        };
+        let present = self
+            .others
+            .problems
+            .iter()
+            .filter(|(name, _)| is_present(name));
         present
-            .flat_map(|(name, problems)| problems.iter().map(|problem| (name.clone(), problem.clone())))
+            .flat_map(|(name, problems)| {
+                problems
+                    .iter()
+                    .map(|problem| (name.clone(), problem.clone()))
+            })
             .collect()
     }
 }
@@ -207,8 +279,11 @@ mod tests {
     use crate::setup::example;
 
     const DIGEST: &str = "0123456789abcdef";
-    const CLOCKS: Clocks<'static> =
-        Clocks { wall: 1_000_000_000_000, now: Time::ZERO, ahead: &BTreeMap::new() };
+    const CLOCKS: Clocks<'static> = Clocks {
+        wall: 1_000_000_000_000,
+        now: Time::ZERO,
+        ahead: &BTreeMap::new(),
+    };
 
     /// What `ha2` publishes.
     fn directory(values: &[(&str, &str)]) -> Directory {
@@ -217,20 +292,33 @@ mod tests {
             address: "192.168.56.22:7780".parse().expect("an address"),
             generation: 1,
             live: true,
-            values: values.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+            values: values
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
         };
-        Directory { members: [("ha2".to_owned(), entry)].into() }
+        Directory {
+            members: [("ha2".to_owned(), entry)].into(),
+        }
     }
 
     #[test]
     fn this_node_stays_a_scrape_target_while_other_nodes_can_reach_it() {
         let (mut config, identity, _) = example::node();
         (config.admin.listen, config.admin.node_port) = ("192.0.2.1:7781".parse().ok(), None);
-        let (mut state, mut node) =
-            (ClusterState::default(), Node { config: config.into(), identity, digest: DIGEST.into() });
+        let (mut state, mut node) = (
+            ClusterState::default(),
+            Node {
+                config: config.into(),
+                identity,
+                digest: DIGEST.into(),
+            },
+        );
         let now = Time::ZERO + std::time::Duration::from_secs(25 * 3600);
         state.update(Directory::default(), &node, Clocks { now, ..CLOCKS });
-        assert_eq!(state.scrape_targets(&node), [("ha1".into(), "192.0.2.1:7781".into())].into());
+        assert_eq!(
+            state.scrape_targets(&node),
+            [("ha1".into(), "192.0.2.1:7781".into())].into()
+        );
         Arc::make_mut(&mut node.config).admin.listen = None;
         assert_eq!(state.scrape_targets(&node), [].into());
     }
@@ -239,22 +327,46 @@ mod tests {
     fn health_views_are_valid_only_for_the_same_configuration() {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::default();
-        let node = Node { config: config.into(), identity, digest: DIGEST.into() };
+        let node = Node {
+            config: config.into(),
+            identity,
+            digest: DIGEST.into(),
+        };
         let values = gossip_keys::node_values(&core, &node, None);
-        let (key, letters) = values.into_iter().find(|(key, _)| key == "h").expect("a view");
+        let (key, letters) = values
+            .into_iter()
+            .find(|(key, _)| key == "h")
+            .expect("a view");
         let (up, service) = ("U".repeat(letters.len()), node.config.services[0].id);
         let view = |verdict| {
             let verdicts = vec![verdict; letters.len()];
-            Input::HealthViews { member: member_id("ha2"), service, verdicts }
+            Input::HealthViews {
+                member: member_id("ha2"),
+                service,
+                verdicts,
+            }
         };
         let values = [(key.as_str(), up.as_str())];
         let mut update = |digest: &str| {
-            state.update(directory(&values), &Node { digest: digest.into(), ..node.clone() }, CLOCKS).inputs
+            state
+                .update(
+                    directory(&values),
+                    &Node {
+                        digest: digest.into(),
+                        ..node.clone()
+                    },
+                    CLOCKS,
+                )
+                .inputs
         };
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
         assert_eq!(update(DIGEST), [], "nothing has changed");
         assert_eq!(update("another"), [view(Verdict::Unknown)]);
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
-        assert_eq!(state.reload(&node, CLOCKS).inputs, [view(Verdict::Up)], "the core has dropped the views");
+        assert_eq!(
+            state.reload(&node, CLOCKS).inputs,
+            [view(Verdict::Up)],
+            "the core has dropped the views"
+        );
     }
 }

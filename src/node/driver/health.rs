@@ -1,4 +1,5 @@
-//! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and its results.
+//! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and
+//! its results.
 
 use crate::report::Reporter;
 use crate::setup::Node;
@@ -6,8 +7,8 @@ use chinthe_config::{self as config, Config, Transport};
 use chinthe_core::notify::{Repetition, Schedule};
 use chinthe_core::{AdminState, CheckId, Core, Input, Service, Transition, Verdict};
 use chinthe_health::{
-    AgentReport, CommandFailure, Commands, HealthCheckFailure, HealthCheckResult, HealthChecks, LookupResult,
-    NotifyFailure, StateChange,
+    AgentReport, CommandFailure, Commands, HealthCheckFailure, HealthCheckResult, HealthChecks,
+    LookupResult, NotifyFailure, StateChange,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
@@ -22,13 +23,17 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn new(checks: HealthChecks, config: &Config) -> Self {
         checks.replace(&config.services, &config.checks);
-        Self { checks, notify: Schedule::default() }
+        Self {
+            checks,
+            notify: Schedule::default(),
+        }
     }
 
     /// Continues with the configuration that the core has just received.
     pub(super) fn reload(&self, config: &Config, core: &Core) {
         self.checks.replace(&config.services, &config.checks);
-        // The health checks of new and changed backends have just started, also of those in maintenance.
+        // The health checks of new and changed backends have just started, also of those in
+        // maintenance.
         for backend in core.services().iter().flat_map(Service::backends) {
             if backend.admin() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
@@ -38,13 +43,18 @@ impl Health {
 
     /// Passes on to the health checks that a UDP backend has refused a client.
     pub(super) fn record_closed_port(&self, report: ProxyReport, config: &Config) {
-        let udp = config.services.iter().filter(|service| service.transport == Transport::Udp);
+        let udp = config
+            .services
+            .iter()
+            .filter(|service| service.transport == Transport::Udp);
         if let ProxyReport::ConnectFailed {
             backend,
             address,
             reason: ConnectFailure::Refused | ConnectFailure::Unreachable,
         } = report
-            && udp.flat_map(|service| &service.backends).any(|known| known.id == backend)
+            && udp
+                .flat_map(|service| &service.backends)
+                .any(|known| known.id == backend)
         {
             self.checks.report_closed_port(backend, address);
         }
@@ -53,7 +63,10 @@ impl Health {
     /// Starts the commands of a transition. Does not wait for them.
     pub(super) fn notify(&mut self, transition: &Transition, node: &Node, report: &mut Reporter) {
         report.incidents.notify_failures.remove(&transition.vip);
-        if node.vip(transition.vip).is_some_and(|vip| !vip.notify.is_empty()) {
+        if node
+            .vip(transition.vip)
+            .is_some_and(|vip| !vip.notify.is_empty())
+        {
             self.notify.record_transition(transition);
             self.run_commands(transition.clone(), Commands::ALL, node);
         }
@@ -61,15 +74,32 @@ impl Health {
 
     /// Starts the commands that are due without a transition.
     pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node, report: &Reporter) {
-        for Repetition { transition, is_after_failure } in self.notify.take_due(core, clock::now()) {
-            let failure = report.incidents.notify_failures.get(&transition.vip).filter(|_| is_after_failure);
-            self.run_commands(transition, failure.map_or(Commands::ALL, |failure| failure.commands), node);
+        for Repetition {
+            transition,
+            is_after_failure,
+        } in self.notify.take_due(core, clock::now())
+        {
+            let failure = report
+                .incidents
+                .notify_failures
+                .get(&transition.vip)
+                .filter(|_| is_after_failure);
+            self.run_commands(
+                transition,
+                failure.map_or(Commands::ALL, |failure| failure.commands),
+                node,
+            );
         }
     }
 
     fn run_commands(&self, transition: Transition, commands: Commands, node: &Node) {
         if let Some(vip) = node.vip(transition.vip).cloned() {
-            self.checks.notify(StateChange { vip, node: node.identity.name.clone(), transition, commands });
+            self.checks.notify(StateChange {
+                vip,
+                node: node.identity.name.clone(),
+                transition,
+                commands,
+            });
         }
     }
 
@@ -83,9 +113,15 @@ impl Health {
         if let Some(NotifyFailure { reason, .. }) = &failure {
             Event::NotifyFailed { vip, state, reason }.emit();
         }
-        if self.notify.record_result(transition, failure.is_some(), clock::now()) {
+        if self
+            .notify
+            .record_result(transition, failure.is_some(), clock::now())
+        {
             report.incidents.notify_failures.remove(&transition.vip);
-            report.incidents.notify_failures.extend(failure.map(|failure| (transition.vip, failure)));
+            report
+                .incidents
+                .notify_failures
+                .extend(failure.map(|failure| (transition.vip, failure)));
         }
     }
 }
@@ -95,7 +131,12 @@ pub(super) fn read_health_check(
     core: &Core,
     report: &mut Reporter,
 ) -> Option<Input> {
-    let HealthCheckResult { backend: id, address, repeated_at, .. } = *result;
+    let HealthCheckResult {
+        backend: id,
+        address,
+        repeated_at,
+        ..
+    } = *result;
     let (service, backend) = core.backend(id)?;
     // Ignore a stale result: the address of the backend has changed.
     if !backend.has_endpoint(address) {
@@ -110,46 +151,103 @@ pub(super) fn read_health_check(
             report.incidents.record_shortage(clock::now());
             return None;
         }
-        report.incidents.backend_failures.insert((id, address), reason.clone());
+        report
+            .incidents
+            .backend_failures
+            .insert((id, address), reason.clone());
     }
     let success = result.outcome.is_ok();
     Some(match repeated_at {
-        None => Input::HealthChecked { backend: id, address, success },
-        Some(at) => Input::HealthRepeated { backend: id, address, success, at: clock::now() - at.elapsed() },
+        None => Input::HealthChecked {
+            backend: id,
+            address,
+            success,
+        },
+        Some(at) => Input::HealthRepeated {
+            backend: id,
+            address,
+            success,
+            at: clock::now() - at.elapsed(),
+        },
     })
 }
 
 pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &mut Reporter) -> Option<Input> {
-    let AgentReport { backend: id, address, advice, reason, .. } = agent;
+    let AgentReport {
+        backend: id,
+        address,
+        advice,
+        reason,
+        ..
+    } = agent;
     let (_, backend) = core.backend(id)?;
     if !backend.has_endpoint(Some(address)) {
         return None;
     }
     if let Some(reason) = reason {
         let failure = HealthCheckFailure::Agent(reason);
-        report.metrics.backend(id)?.count_check(Err(failure.label()));
-        report.incidents.backend_failures.insert((id, Some(address)), failure);
+        report
+            .metrics
+            .backend(id)?
+            .count_check(Err(failure.label()));
+        report
+            .incidents
+            .backend_failures
+            .insert((id, Some(address)), failure);
     }
-    Some(Input::Advised { backend: id, address, advice })
+    Some(Input::Advised {
+        backend: id,
+        address,
+        advice,
+    })
 }
 
-pub(super) fn read_lookup(result: LookupResult, core: &Core, report: &mut Reporter) -> Option<Input> {
-    let LookupResult { backend: id, name, addresses, failure, has_changed } = result;
+pub(super) fn read_lookup(
+    result: LookupResult,
+    core: &Core,
+    report: &mut Reporter,
+) -> Option<Input> {
+    let LookupResult {
+        backend: id,
+        name,
+        addresses,
+        failure,
+        has_changed,
+    } = result;
     let (service, backend) = core.backend(id)?;
     if has_changed {
         let (service, backend, name) = (service.name(), backend.name(), &name);
         if let Some(reason) = &failure {
-            Event::BackendLookupFailed { service, backend, name, reason }.emit();
+            Event::BackendLookupFailed {
+                service,
+                backend,
+                name,
+                reason,
+            }
+            .emit();
         } else {
-            let addresses: Vec<String> = addresses.iter().map(|found| found.address.to_string()).collect();
-            Event::BackendResolved { service, backend, name, addresses: &addresses.join(" ") }.emit();
+            let addresses: Vec<String> = addresses
+                .iter()
+                .map(|found| found.address.to_string())
+                .collect();
+            Event::BackendResolved {
+                service,
+                backend,
+                name,
+                addresses: &addresses.join(" "),
+            }
+            .emit();
         }
     }
     match failure {
         Some(failure) => report.incidents.lookup_failures.insert(id, failure),
         None => report.incidents.lookup_failures.remove(&id),
     };
-    Some(Input::Resolved { backend: id, name, addresses })
+    Some(Input::Resolved {
+        backend: id,
+        name,
+        addresses,
+    })
 }
 
 pub(super) fn read_check(
@@ -168,29 +266,58 @@ pub(super) fn read_check(
     }
     let check = config.checks.iter().find(|check| check.id == id)?;
     Some(match (outcome, &check.kind) {
-        (Ok(()), config::CheckKind::File(_)) => Input::FileChecked { check: id, number: 0 },
-        (Err(CommandFailure::Number(number)), _) => Input::FileChecked { check: id, number: *number },
-        _ => Input::CommandChecked { check: id, success: outcome.is_ok() },
+        (Ok(()), config::CheckKind::File(_)) => Input::FileChecked {
+            check: id,
+            number: 0,
+        },
+        (Err(CommandFailure::Number(number)), _) => Input::FileChecked {
+            check: id,
+            number: *number,
+        },
+        _ => Input::CommandChecked {
+            check: id,
+            success: outcome.is_ok(),
+        },
     })
 }
 
 /// Logs that `outcome` has changed the verdict of a check.
-pub(super) fn report_check(id: CheckId, from: Verdict, outcome: Result<(), CommandFailure>, config: &Config) {
-    let Some(check) = config.checks.iter().find(|check| check.id == id) else { return };
+pub(super) fn report_check(
+    id: CheckId,
+    from: Verdict,
+    outcome: Result<(), CommandFailure>,
+    config: &Config,
+) {
+    let Some(check) = config.checks.iter().find(|check| check.id == id) else {
+        return;
+    };
     let (check, from) = (&check.name, from.as_str());
     match outcome {
         Ok(()) => Event::CheckUp { check, from }.emit(),
-        Err(failure) => Event::CheckDown { check, from, reason: &failure.to_string() }.emit(),
+        Err(failure) => Event::CheckDown {
+            check,
+            from,
+            reason: &failure.to_string(),
+        }
+        .emit(),
     }
 }
 
-/// A backend that has not accepted a client's connection is ejected until its next health check succeeds.
+/// A backend that has not accepted a client's connection is ejected until its next health check
+/// succeeds.
 pub(super) fn read_connect_failure(report: ProxyReport) -> Option<Input> {
     match report {
         // These say nothing about the backend. The health checks notice if they last.
-        ProxyReport::ConnectFailed { reason: ConnectFailure::NoRoute | ConnectFailure::NoPort, .. } => None,
-        ProxyReport::ConnectFailed { backend, address, .. }
-        | ProxyReport::ConnectOverdue { backend, address } => Some(Input::ConnectFailed { backend, address }),
+        ProxyReport::ConnectFailed {
+            reason: ConnectFailure::NoRoute | ConnectFailure::NoPort,
+            ..
+        } => None,
+        ProxyReport::ConnectFailed {
+            backend, address, ..
+        }
+        | ProxyReport::ConnectOverdue { backend, address } => {
+            Some(Input::ConnectFailed { backend, address })
+        }
         _ => None,
     }
 }

@@ -8,7 +8,8 @@
 //!                                └── state ──> snapshots, log, metrics, gossip
 //! ```
 //!
-//! [`Round`] has the order of the steps. This file has the flow between the core and the parts. What concerns one part alone is in that part.
+//! [`Round`] has the order of the steps. This file has the flow between the core and the parts.
+//! What concerns one part alone is in that part.
 
 pub(crate) mod health;
 pub(crate) mod network;
@@ -38,14 +39,16 @@ use crate::setup::settings::core_settings;
 use crate::setup::validation::{Running, Valid};
 use crate::setup::{Node, vip_addresses};
 use crate::upgrade::{
-    AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor, Purpose,
-    Reason, Replaced, Requester, Sockets, failure,
+    AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor,
+    Purpose, Reason, Replaced, Requester, Sockets, failure,
 };
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{Round, Step};
 use chinthe_core::supervisor::Action;
-use chinthe_core::{self as core, Cause, Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
+use chinthe_core::{
+    self as core, Cause, Claimant, Core, Input, Output, ProbeMethod, Time, VipState,
+};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Order, SpareOwner, clock};
@@ -149,17 +152,24 @@ impl Driver {
                 Step::Output(output) => self.carry_out(output),
                 Step::SendOrders => {
                     self.carry_out_outputs();
-                    if self.services.pools_deadline().is_some_and(|at| at <= clock::now()) {
+                    if self
+                        .services
+                        .pools_deadline()
+                        .is_some_and(|at| at <= clock::now())
+                    {
                         self.services.update_pools(&self.core, &self.node);
                     }
                 }
                 Step::Guard(action) => self.supervise_guard(action),
                 Step::Report => {
                     self.update_adoption();
-                    self.health.repeat_notify(&self.core, &self.node, &self.report);
+                    self.health
+                        .repeat_notify(&self.core, &self.node, &self.report);
                     self.look_for_causes();
                     self.report_if_idle();
-                    self.report.systemd.tick(self.stop.is_some(), self.round.woke_at());
+                    self.report
+                        .systemd
+                        .tick(self.stop.is_some(), self.round.woke_at());
                     if let Some((new, reason)) = self.continue_upgrade() {
                         return End::Replaced(Box::new(self.retire(new, reason)));
                     }
@@ -169,7 +179,11 @@ impl Driver {
                 Step::Exit => break,
                 Step::Sleep(deadline) => {
                     self.guard.send_orders();
-                    self.wait(self.services.pools_deadline().map_or(deadline, |at| at.min(deadline)));
+                    self.wait(
+                        self.services
+                            .pools_deadline()
+                            .map_or(deadline, |at| at.min(deadline)),
+                    );
                     self.stop_with_launcher();
                 }
             }
@@ -177,29 +191,47 @@ impl Driver {
         self.guard.stop();
         self.services.forwarding.stop();
         self.services.proxy.close_listeners();
-        // Connections through the VIPs have had their time, or their packets now reach another node.
-        self.services.abandon_connections(&vip_addresses(&self.node.config));
+        // Connections through the VIPs have had their time, or their packets now reach another
+        // node.
+        self.services
+            .abandon_connections(&vip_addresses(&self.node.config));
         // Other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
-        End::Stopped(self.stop.and_then(|stop| stop.error), self.services.old_daemons)
+        End::Stopped(
+            self.stop.and_then(|stop| stop.error),
+            self.services.old_daemons,
+        )
     }
 
     fn wait(&self, deadline: Time) {
         let sockets = iter::once(self.inbox.as_fd()).chain(self.network.peers.sockets());
-        let sockets = sockets.chain(self.guard.socket()).chain(self.services.forwarding.socket());
-        let mut polled: Vec<_> = sockets.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        let sockets = sockets
+            .chain(self.guard.socket())
+            .chain(self.services.forwarding.socket());
+        let mut polled: Vec<_> = sockets
+            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+            .collect();
         let left = deadline.since(clock::now());
-        let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
-        // A signal interrupts the wait. That does no harm: the loop reads everything after each wait.
+        let timeout = Timespec {
+            tv_sec: left.as_secs() as i64,
+            tv_nsec: left.subsec_nanos().into(),
+        };
+        // A signal interrupts the wait. That does no harm: the loop reads everything after each
+        // wait.
         let _ = poll(&mut polled, Some(&timeout));
         let now = clock::now();
         if now >= deadline {
-            self.report.metrics.counters.driver_lateness.with([]).observe(now.since(deadline).as_secs_f64());
+            self.report
+                .metrics
+                .counters
+                .driver_lateness
+                .with([])
+                .observe(now.since(deadline).as_secs_f64());
         }
     }
 
-    /// Stands still while the launcher is stopped, so that an operator can stop the whole node with `SIGSTOP`, as one without a
-    /// launcher. The guard then gives the VIPs away.
+    /// Stands still while the launcher is stopped, so that an operator can stop the whole node with
+    /// `SIGSTOP`, as one without a launcher. The guard then gives the VIPs away.
     fn stop_with_launcher(&mut self) {
         let now = clock::now();
         if now < self.check_launcher_at {
@@ -214,9 +246,15 @@ impl Driver {
     /// The other threads and processes may have paused, too.
     fn report_pause(&mut self, late: Duration) {
         let now = self.round.woke_at();
-        self.report.incidents.record_stall(late, self.core.timing().hang_timeout, now);
+        self.report
+            .incidents
+            .record_stall(late, self.core.timing().hang_timeout, now);
         if let Some(more) = self.report.throttle.admit(("late", ""), now) {
-            Event::NodeLate { late_ms: milliseconds(late), more }.emit();
+            Event::NodeLate {
+                late_ms: milliseconds(late),
+                more,
+            }
+            .emit();
         }
         self.report.metrics.counters.driver_stalls.with([]).inc();
         self.services.workers.extend_time(now);
@@ -263,15 +301,28 @@ impl Driver {
                     Report::NetworkChanged => self.handle_network_change(),
                     _ => {}
                 }
-                inputs.extend(self.guard.handle_report(report, &self.core, &self.report.metrics));
+                inputs.extend(
+                    self.guard
+                        .handle_report(report, &self.core, &self.report.metrics),
+                );
             }
             self.handle_all(inputs);
             for (id, failed, completes_takeover) in announcements {
-                let Some(vip) = self.node.vip(id) else { continue };
+                let Some(vip) = self.node.vip(id) else {
+                    continue;
+                };
                 self.report.count_announcement(vip, failed);
                 if completes_takeover {
-                    let Reporter { failovers, metrics, .. } = &mut self.report;
-                    failovers.complete_takeover(id, &self.core, metrics, &self.services.proxy, clock::now());
+                    let Reporter {
+                        failovers, metrics, ..
+                    } = &mut self.report;
+                    failovers.complete_takeover(
+                        id,
+                        &self.core,
+                        metrics,
+                        &self.services.proxy,
+                        clock::now(),
+                    );
                 }
             }
         }
@@ -287,7 +338,10 @@ impl Driver {
     }
 
     fn check_address(&mut self) {
-        let Some(address) = self.network.check_address(&self.core, &mut self.node, clock::now()) else {
+        let Some(address) = self
+            .network
+            .check_address(&self.core, &mut self.node, clock::now())
+        else {
             return;
         };
         self.guard.set_address(address);
@@ -297,7 +351,9 @@ impl Driver {
     }
 
     fn read_peers(&mut self) {
-        let (inputs, is_awaited) = self.network.read(&self.services.forwarding, &mut self.report);
+        let (inputs, is_awaited) = self
+            .network
+            .read(&self.services.forwarding, &mut self.report);
         self.handle_all(inputs);
         if is_awaited {
             self.introduce();
@@ -313,7 +369,11 @@ impl Driver {
 
     /// A starting node takes no VIP before it has the health views and overrides of its peers.
     fn check_sync(&mut self) {
-        if self.network.cluster.becomes_synced(&self.core, clock::now()) {
+        if self
+            .network
+            .cluster
+            .becomes_synced(&self.core, clock::now())
+        {
             self.handle(Input::Synced);
         }
     }
@@ -332,8 +392,10 @@ impl Driver {
                 }
             }
         }
-        self.guard.update_forwarding(self.services.forwarding.has_rules());
-        self.services.update(&self.core, &self.node, &self.launcher, clock::now());
+        self.guard
+            .update_forwarding(self.services.forwarding.has_rules());
+        self.services
+            .update(&self.core, &self.node, &self.launcher, clock::now());
         let mut inputs = Vec::from_iter(self.services.forwarding.take_transfers());
         inputs.extend(self.services.listening_changes(&self.core, &self.node));
         inputs.extend(self.services.take_counts());
@@ -354,7 +416,8 @@ impl Driver {
     }
 
     fn update_adoption(&mut self) {
-        self.adoption.update_sockets(&self.node, &self.launcher, clock::now());
+        self.adoption
+            .update_sockets(&self.node, &self.launcher, clock::now());
         let inputs = self.adoption.update(&self.core, clock::now());
         self.handle_all(inputs);
     }
@@ -369,7 +432,10 @@ impl Driver {
                     self.handle_all(Vec::from_iter(health::read_connect_failure(report)));
                 }
                 Notification::Gossip(news) => {
-                    match self.network.handle_gossip(news, &self.core, &self.node, &mut self.report) {
+                    match self
+                        .network
+                        .handle_gossip(news, &self.core, &self.node, &mut self.report)
+                    {
                         Ok(inputs) => self.handle_all(inputs),
                         Err(error) => self.begin_stop(Some(error)),
                     }
@@ -377,13 +443,21 @@ impl Driver {
                 Notification::Seed { name, addresses } => self.network.add_seed(name, addresses),
                 // The client has given up, and was told that nothing has changed.
                 Notification::SetOverride { answer, .. } if answer.is_closed() => {}
-                Notification::SetOverride { request, operator, answer, span } => {
-                    // By reference: this may be the last handle of the parent, if the client has closed its connection.
+                Notification::SetOverride {
+                    request,
+                    operator,
+                    answer,
+                    span,
+                } => {
+                    // By reference: this may be the last handle of the parent, if the client has
+                    // closed its connection.
                     let _span = tracing::info_span!(parent: &span, "driver.said").entered();
                     let outcome = self.set_override(&request, &operator);
                     self.answer(Some(answer), outcome);
                 }
-                Notification::BeginReload { is_signal: true, .. } if self.postpone_reload() => {}
+                Notification::BeginReload {
+                    is_signal: true, ..
+                } if self.postpone_reload() => {}
                 Notification::BeginReload { answer, .. } => {
                     let current = || (self.node.clone(), self.services.listeners.in_use());
                     // Fails if the background thread has ended.
@@ -394,13 +468,21 @@ impl Driver {
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
                     // Fails if the background thread has ended.
-                    let _ =
-                        answer.send(self.network.cluster.reload_view(&self.core, &self.node, clock::now()));
+                    let _ = answer.send(self.network.cluster.reload_view(
+                        &self.core,
+                        &self.node,
+                        clock::now(),
+                    ));
                 }
                 Notification::Adopt(request, answer) => {
                     self.update_adoption();
-                    let inputs =
-                        self.adoption.begin(request, answer, &self.core, &self.node.config, clock::now());
+                    let inputs = self.adoption.begin(
+                        request,
+                        answer,
+                        &self.core,
+                        &self.node.config,
+                        clock::now(),
+                    );
                     self.handle_all(inputs);
                 }
                 Notification::Refresh(answer) => self.report.status.request(Some(answer)),
@@ -418,7 +500,10 @@ impl Driver {
                 health::read_agent(agent, core, report)
             }
             HealthReport::Lookup(result) => {
-                let (has_changed, input) = (result.has_changed, health::read_lookup(result, core, report));
+                let (has_changed, input) = (
+                    result.has_changed,
+                    health::read_lookup(result, core, report),
+                );
                 self.handle_all(Vec::from_iter(input));
                 if has_changed {
                     self.report.incidents.retain(&self.core);
@@ -438,7 +523,10 @@ impl Driver {
             HealthReport::EmptyFile { check } => {
                 // The last result stays, also that of the daemon before an upgrade.
                 if core.check_result(check).verdict == core::Verdict::Unknown {
-                    self.handle_health(HealthReport::Command { check, outcome: Ok(()) });
+                    self.handle_health(HealthReport::Command {
+                        check,
+                        outcome: Ok(()),
+                    });
                 }
                 return;
             }
@@ -446,9 +534,13 @@ impl Driver {
                 return self.health.handle_notified(&change, failure, report);
             }
             HealthReport::Path { number, outcome } => {
-                // A failure can end with a hand-over before the next regular snapshot, and the log has to name it.
+                // A failure can end with a hand-over before the next regular snapshot, and the log
+                // has to name it.
                 self.report.status.request(None);
-                Some(Input::PathChecked { number, outcome: paths::outcome(&outcome) })
+                Some(Input::PathChecked {
+                    number,
+                    outcome: paths::outcome(&outcome),
+                })
             }
         };
         self.handle_all(Vec::from_iter(input));
@@ -456,16 +548,38 @@ impl Driver {
 
     /// Returns all overrides of the same target that are then in force.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
-        let (target, now) = (overrides::check(&self.core, &self.node, request)?, clock::now());
+        let (target, now) = (
+            overrides::check(&self.core, &self.node, request)?,
+            clock::now(),
+        );
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
-            self.core.record(Input::Override { target: target.clone(), entry }, now);
-            if !self.core.overrides().iter().any(|known| known == (&target, &entry)) {
+            self.core.record(
+                Input::Override {
+                    target: target.clone(),
+                    entry,
+                },
+                now,
+            );
+            if !self
+                .core
+                .overrides()
+                .iter()
+                .any(|known| known == (&target, &entry))
+            {
                 return Err(OverrideRefused::TooMany);
             }
-            let lasting = &request.duration.map_or_else(|| "until changed".into(), duration_text);
+            let lasting = &request
+                .duration
+                .map_or_else(|| "until changed".into(), duration_text);
             let (of, says) = (&target_text(&target), &setting.to_string());
-            Event::OperatorSaid { of, says, lasting, by }.emit();
+            Event::OperatorSaid {
+                of,
+                says,
+                lasting,
+                by,
+            }
+            .emit();
         }
         let mut overrides = snapshot::overrides(&self.core, &self.node.identity, now);
         overrides.entries.retain(|entry| entry.target == target);
@@ -487,28 +601,48 @@ impl Driver {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Advertise(advertisement) => {
-                self.network.advertise(advertisement, &mut self.core, &self.report);
+                self.network
+                    .advertise(advertisement, &mut self.core, &self.report);
             }
-            Output::Send { to, message } => self.network.send(to, message, &self.core, &self.report),
+            Output::Send { to, message } => {
+                self.network.send(to, message, &self.core, &self.report)
+            }
             Output::Order(vip, order) => {
-                let is_active = || self.core.vip(vip).is_some_and(|vip| vip.state() == VipState::Active);
+                let is_active = || {
+                    self.core
+                        .vip(vip)
+                        .is_some_and(|vip| vip.state() == VipState::Active)
+                };
                 if matches!(order, VipOrder::Release { .. }) && is_active() {
-                    self.report.failovers.record_release_order(vip, clock::now());
+                    self.report
+                        .failovers
+                        .record_release_order(vip, clock::now());
                 }
                 self.guard.order_vip(vip, order);
             }
             Output::SharesChanged { vip } => {
-                self.core.vip(vip).into_iter().for_each(|vip| self.guard.set_shares(vip));
+                self.core
+                    .vip(vip)
+                    .into_iter()
+                    .for_each(|vip| self.guard.set_shares(vip));
             }
             Output::CountConnections { vip, reset } => {
-                self.services.count_connections(vip, &self.node.addresses_of(vip));
-                self.guard.order(&Order::CountConnections { vip, reset, daemon_user: geteuid().as_raw() });
+                self.services
+                    .count_connections(vip, &self.node.addresses_of(vip));
+                self.guard.order(&Order::CountConnections {
+                    vip,
+                    reset,
+                    daemon_user: geteuid().as_raw(),
+                });
             }
             Output::CutConnections { vip, service: None } => {
-                self.services.abandon_connections(&self.node.addresses_of(vip));
+                self.services
+                    .abandon_connections(&self.node.addresses_of(vip));
             }
             Output::CutConnections { vip, service } => {
-                self.services.proxy.abandon_connections(service, &self.node.addresses_of(vip));
+                self.services
+                    .proxy
+                    .abandon_connections(service, &self.node.addresses_of(vip));
             }
             Output::CheckPaths(checks) => {
                 let checks = checks.into_iter().filter_map(|(number, check)| {
@@ -516,7 +650,9 @@ impl Driver {
                 });
                 self.health.checks.check_paths(checks.collect());
             }
-            Output::TryNeighbour { vip, address } => self.guard.order(&Order::TryNeighbour(vip, address)),
+            Output::TryNeighbour { vip, address } => {
+                self.guard.order(&Order::TryNeighbour(vip, address))
+            }
             Output::PoolsChanged => {
                 self.network.mark_values_outdated();
                 self.services.has_outdated_pools = true;
@@ -525,10 +661,13 @@ impl Driver {
                 self.report.report_verdict(backend, change, &self.core);
             }
             Output::CheckBackend { backend } => self.health.checks.check_now(backend),
-            Output::PauseHealthChecks { backend, pause } => self.health.checks.pause(backend, pause),
+            Output::PauseHealthChecks { backend, pause } => {
+                self.health.checks.pause(backend, pause)
+            }
             Output::OverrideChanged { entry } => {
                 self.network.mark_values_outdated();
-                self.report.measure_convergence(entry, &self.core, &self.node);
+                self.report
+                    .measure_convergence(entry, &self.core, &self.node);
             }
             Output::MemberRemoved { member, address } => {
                 self.network.cluster.remove_member(member);
@@ -542,8 +681,13 @@ impl Driver {
             }
             Output::Transition(transition) => {
                 self.report.status.request(None);
-                self.health.notify(&transition, &self.node, &mut self.report);
-                self.report.failovers.record_transition(transition, &self.report.metrics, clock::now());
+                self.health
+                    .notify(&transition, &self.node, &mut self.report);
+                self.report.failovers.record_transition(
+                    transition,
+                    &self.report.metrics,
+                    clock::now(),
+                );
             }
         }
     }
@@ -552,7 +696,8 @@ impl Driver {
     fn report_if_idle(&mut self) {
         let now = clock::now();
         if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
-            self.network.publish(&self.core, &self.node, &self.guard.keyring, now);
+            self.network
+                .publish(&self.core, &self.node, &self.guard.keyring, now);
             self.report_changes();
             if self.report.status.is_due(now) {
                 self.publish_snapshot();
@@ -561,14 +706,34 @@ impl Driver {
     }
 
     fn report_changes(&mut self) {
-        self.report.report_changes(&self.core, &self.node, &self.services, self.stop.is_some());
+        self.report
+            .report_changes(&self.core, &self.node, &self.services, self.stop.is_some());
     }
 
     /// Copies the state for the admin server.
     fn publish_snapshot(&mut self) {
-        let Self { core, node, guard, network, services, report, stop, .. } = self;
-        network.cluster.expected_nodes.update(core, &node.config, clock::now());
-        report.publish(core, node, guard, &network.cluster, services, stop.is_some());
+        let Self {
+            core,
+            node,
+            guard,
+            network,
+            services,
+            report,
+            stop,
+            ..
+        } = self;
+        network
+            .cluster
+            .expected_nodes
+            .update(core, &node.config, clock::now());
+        report.publish(
+            core,
+            node,
+            guard,
+            &network.cluster,
+            services,
+            stop.is_some(),
+        );
     }
 
     /// Answers an operator. The status comes first, so that the client finds its change there.
@@ -585,18 +750,24 @@ impl Driver {
         let _ = client.map(|client| client.send(outcome));
     }
 
-    /// Lets the guard look for faults that only the status shows: a firewall that fails path checks, and another machine that uses a held
-    /// VIP. That one may be silent until it is asked.
+    /// Lets the guard look for faults that only the status shows: a firewall that fails path
+    /// checks, and another machine that uses a held VIP. That one may be silent until it is asked.
     fn look_for_causes(&mut self) {
         let now = clock::now();
         if self.services.paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }
         let vips = self.core.vips().iter().zip(&self.node.config.vips);
-        let held = vips
-            .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp);
-        if let Some(vip) = self.report.incidents.next_probe(held.map(|(vip, _)| vip.id()), now) {
-            self.guard.order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));
+        let held = vips.filter(|(vip, configured)| {
+            vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp
+        });
+        if let Some(vip) = self
+            .report
+            .incidents
+            .next_probe(held.map(|(vip, _)| vip.id()), now)
+        {
+            self.guard
+                .order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));
         }
     }
 
@@ -605,17 +776,26 @@ impl Driver {
     /// Checks that the configuration can change now.
     fn check_can_change(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
-            return Err(Failure::new("the daemon is stopping", "it reads the file at its next start").into());
+            return Err(Failure::new(
+                "the daemon is stopping",
+                "it reads the file at its next start",
+            )
+            .into());
         }
         if self.upgrade.is_some() {
-            return Err(Failure::new("a new daemon is starting", "try again in a few seconds").into());
+            return Err(
+                Failure::new("a new daemon is starting", "try again in a few seconds").into(),
+            );
         }
         Ok(())
     }
 
     /// Repeats a reload when the start of a new daemon is over. False if none is starting.
     fn postpone_reload(&mut self) -> bool {
-        self.upgrade.as_mut().map(|attempt| attempt.reload_again = true).is_some()
+        self.upgrade
+            .as_mut()
+            .map(|attempt| attempt.reload_again = true)
+            .is_some()
     }
 
     /// Applies a configuration that was read again.
@@ -624,12 +804,21 @@ impl Driver {
             return;
         }
         let outcome = match checked.and_then(|checked| self.check_can_change().map(|()| *checked)) {
-            Ok(Checked { changed, method: Method::NewDaemon, .. }) => {
-                return self.start_new_daemon(Reason::Replace { changed: Some(changed), requester });
+            Ok(Checked {
+                changed,
+                method: Method::NewDaemon,
+                ..
+            }) => {
+                return self.start_new_daemon(Reason::Replace {
+                    changed: Some(changed),
+                    requester,
+                });
             }
-            Ok(Checked { valid, changed, method: Method::InPlace(listeners) }) => {
-                Ok(self.apply_config(valid, changed, listeners))
-            }
+            Ok(Checked {
+                valid,
+                changed,
+                method: Method::InPlace(listeners),
+            }) => Ok(self.apply_config(valid, changed, listeners)),
             Err(refused) => Err(refused),
         };
         self.report_reload(outcome, requester);
@@ -645,7 +834,12 @@ impl Driver {
 
     fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Opened) -> Reloaded {
         let Valid {
-            node: Node { config, digest: short_digest, .. },
+            node:
+                Node {
+                    config,
+                    digest: short_digest,
+                    ..
+                },
             digest,
             files,
             secrets,
@@ -654,19 +848,37 @@ impl Driver {
             ..
         } = valid;
         self.launcher.keep_files(files);
-        self.admin.reload(&config.admin, self.node.identity.address, certificate);
+        self.admin
+            .reload(&config.admin, self.node.identity.address, certificate);
         self.guard.replace_secrets(&secrets, &mut self.core);
         self.network.mark_values_outdated();
-        let reloaded = Reloaded { config: short_digest.clone(), changed, ..Reloaded::default() };
+        let reloaded = Reloaded {
+            config: short_digest.clone(),
+            changed,
+            ..Reloaded::default()
+        };
         if config == self.node.config && short_digest == self.node.digest {
             return reloaded;
         }
         // The node's address may have changed since the check, so its identity stays.
         let before = std::mem::replace(&mut self.node.config, config);
         self.node.digest = short_digest;
-        let Self { core, node, services, report, .. } = self;
-        core.reload(core_settings(&node.config, &node.identity, &digest), clock::now());
-        report.metrics = Arc::new(report.metrics.with_config(&node.config, &config::hex(&digest)));
+        let Self {
+            core,
+            node,
+            services,
+            report,
+            ..
+        } = self;
+        core.reload(
+            core_settings(&node.config, &node.identity, &digest),
+            clock::now(),
+        );
+        report.metrics = Arc::new(
+            report
+                .metrics
+                .with_config(&node.config, &config::hex(&digest)),
+        );
         report.failovers.reload(&node.config);
         report.incidents.retain(core);
         self.health.reload(&node.config, core);
@@ -688,17 +900,27 @@ impl Driver {
 
     /// Starts a new daemon. This one works as usual meanwhile.
     fn start_new_daemon(&mut self, reason: Reason) {
-        let is_signal = matches!(reason, Reason::Replace { requester: Requester { answer: None, .. }, .. });
+        let is_signal = matches!(
+            reason,
+            Reason::Replace {
+                requester: Requester { answer: None, .. },
+                ..
+            }
+        );
         if is_signal && self.upgrade.is_some() {
             // A signal to all processes arrives twice.
             return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
         }
         let thread = self.check_can_change().and_then(|()| {
             if self.services.old_daemons.is_full() {
-                let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
-                return Err(Failure::new("too many old daemons still have open connections", hint).into());
+                let hint =
+                    "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
+                return Err(
+                    Failure::new("too many old daemons still have open connections", hint).into(),
+                );
             }
-            self.start_thread(&reason).map_err(|error| failure(&error).into())
+            self.start_thread(&reason)
+                .map_err(|error| failure(&error).into())
         });
         match thread {
             Ok(thread) => self.upgrade = Some(Attempt::new(reason, thread)),
@@ -711,7 +933,10 @@ impl Driver {
         reason: &Reason,
     ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
         let mut sockets = self.admin.copy_sockets()?;
-        sockets.add_copy(Purpose::Peers(self.node.identity.address), self.network.peers.own_socket())?;
+        sockets.add_copy(
+            Purpose::Peers(self.node.identity.address),
+            self.network.peers.own_socket(),
+        )?;
         if let Some(socket) = self.guard.instance.socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
         }
@@ -722,7 +947,13 @@ impl Driver {
         self.services.old_daemons.copy_links(&mut sockets)?;
         let predecessor = Predecessor {
             node: self.node.identity.name.clone(),
-            node_port: self.node.config.admin.node_port.as_ref().map(|listener| listener.port),
+            node_port: self
+                .node
+                .config
+                .admin
+                .node_port
+                .as_ref()
+                .map(|listener| listener.port),
             is_trial: matches!(reason, Reason::Trial(_)),
             running: Running::new(&self.node, Ports::new()),
         };
@@ -736,7 +967,8 @@ impl Driver {
         )
     }
 
-    /// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing to other nodes.
+    /// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing
+    /// to other nodes.
     fn continue_upgrade(&mut self) -> Option<(NewDaemon, Reason)> {
         let mut attempt = self.upgrade.take()?;
         match (self.hand_over(&mut attempt), attempt.reason) {
@@ -759,20 +991,32 @@ impl Driver {
         None
     }
 
-    /// True if the new daemon has accepted the state, or has passed its trial. False while the attempt continues.
+    /// True if the new daemon has accepted the state, or has passed its trial. False while the
+    /// attempt continues.
     fn hand_over(&mut self, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
-        let Attempt { deadline, reload_again, .. } = *attempt;
+        let Attempt {
+            deadline,
+            reload_again,
+            ..
+        } = *attempt;
         let (is_trial, now) = (matches!(attempt.reason, Reason::Trial(_)), clock::now());
         let request = match &attempt.reason {
             Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
             Reason::Trial(_) => None,
         };
-        let Some(new) = attempt.ready_daemon(now)? else { return Ok(false) };
+        let Some(new) = attempt.ready_daemon(now)? else {
+            return Ok(false);
+        };
         self.check_can_change()?;
         let obstacle = if self.health.notify.is_running() {
-            Failure::new("a command of `notify` still runs", "try again when it has ended")
+            Failure::new(
+                "a command of `notify` still runs",
+                "try again when it has ended",
+            )
         } else if !self.core.can_save(now) || !self.guard.supervisor.is_at_rest() {
-            failure(&io::Error::other("a VIP is moving, or the guard does not work"))
+            failure(&io::Error::other(
+                "a VIP is moving, or the guard does not work",
+            ))
         } else if is_trial {
             return Ok(true);
         } else {
@@ -780,13 +1024,22 @@ impl Driver {
             let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
             // The time of the offer begins after this work.
             let now = clock::now();
-            let state = State { events, reloaded, reload_again, ..self.save(now) };
+            let state = State {
+                events,
+                reloaded,
+                reload_again,
+                ..self.save(now)
+            };
             // The holds and the fence that `save` has renewed outlast the offer.
             return Ok(new
                 .offer(&state, now, self.core.timing().hold() / 2)
                 .map_err(|error| failure(&error))?);
         };
-        if now < deadline { Ok(false) } else { Err(obstacle.into()) }
+        if now < deadline {
+            Ok(false)
+        } else {
+            Err(obstacle.into())
+        }
     }
 
     fn report_refusal(&mut self, reason: Reason, refused: ErrorReport) {
@@ -808,7 +1061,9 @@ impl Driver {
             locations: self.guard.places(),
             routes: self.guard.routes.clone(),
             fence_missing: self.guard.fence_missing.clone(),
-            changed_at: vips().map(|vip| (vip, self.report.failovers.state_since(vip))).collect(),
+            changed_at: vips()
+                .map(|vip| (vip, self.report.failovers.state_since(vip)))
+                .collect(),
             failed_notify: self
                 .health
                 .notify
@@ -828,14 +1083,26 @@ impl Driver {
         let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
         self.services.proxy.pass_listeners_on();
         self.services.proxy.set_forwarded(Forwarded::default());
-        if let Ok((Message::Running { has_forwarder: false }, _)) = running {
+        if let Ok((
+            Message::Running {
+                has_forwarder: false,
+            },
+            _,
+        )) = running
+        {
             self.services.forwarding.stop();
         }
-        if let Reason::Replace { changed, requester: Requester { answer, .. } } = reason {
+        if let Reason::Replace {
+            changed,
+            requester: Requester { answer, .. },
+        } = reason
+        {
             let outcome = match running {
-                Ok(_) => {
-                    Ok(Reloaded { changed: new.changes(changed), config: new.config, ..Reloaded::default() })
-                }
+                Ok(_) => Ok(Reloaded {
+                    changed: new.changes(changed),
+                    config: new.config,
+                    ..Reloaded::default()
+                }),
                 Err(error) => Err(Failure::new(
                     format!("the new daemon has failed after it took over: {error}"),
                     "see `chinthe status` and the log",
@@ -855,11 +1122,20 @@ impl Driver {
 
     // The replacement of the daemon, in the new daemon.
 
-    /// Waits for the state of the old daemon, and continues its work. Fails if the old daemon continues itself.
+    /// Waits for the state of the old daemon, and continues its work. Fails if the old daemon
+    /// continues itself.
     fn take_over(&mut self, inheritance: Inheritance) -> io::Result<()> {
-        let Inheritance { mut link, mut sockets, listeners, files } = inheritance;
+        let Inheritance {
+            mut link,
+            mut sockets,
+            listeners,
+            files,
+        } = inheritance;
         let state: State = loop {
-            link.send(&Message::Ready { version: VERSION.into(), config: self.node.digest.clone() })?;
+            link.send(&Message::Ready {
+                version: VERSION.into(),
+                config: self.node.digest.clone(),
+            })?;
             if let Some(state) = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)? {
                 break state;
             }
@@ -870,20 +1146,26 @@ impl Driver {
         }
         self.launcher.kill(Role::Guard)?;
         self.restore(&state, clock::now());
-        while let Some(action) = self.guard.supervisor.next_action(&mut self.core, clock::now(), clock::now())
+        while let Some(action) =
+            self.guard
+                .supervisor
+                .next_action(&mut self.core, clock::now(), clock::now())
         {
             self.supervise_guard(action);
         }
         self.carry_out_outputs();
 
-        let streams = listeners.iter().filter(|(listener, _)| listener.transport == Transport::Tcp);
+        let streams = listeners
+            .iter()
+            .filter(|(listener, _)| listener.transport == Transport::Tcp);
         for socket in streams.flat_map(|(_, sockets)| sockets) {
             // This also changes the length of an inherited queue.
             if let Err(error) = socket.listen(self.node.config.proxy.backlog.into()) {
                 tracing::error!(%error, "a proxy worker can't listen");
             }
         }
-        self.services.apply(listeners, &self.core, &self.node, clock::now());
+        self.services
+            .apply(listeners, &self.core, &self.node, clock::now());
         let has_forwarder = self.services.forwarding.status().is_some();
         if has_forwarder {
             // Its rules stay until the new forwarder replaces them.
@@ -896,10 +1178,20 @@ impl Driver {
             // Only now, because the launcher's channel to a forwarder does not outlast its upgrade.
             self.update_services();
         }
-        Event::NodeUpgraded { node: &self.node.identity.name, from: &state.version, to: VERSION }.emit();
+        Event::NodeUpgraded {
+            node: &self.node.identity.name,
+            from: &state.version,
+            to: VERSION,
+        }
+        .emit();
         if let Some((changed, by)) = &state.reloaded {
             self.report.metrics.reloaded(true);
-            Event::ConfigReloaded { config: &self.node.digest, changed, by }.emit();
+            Event::ConfigReloaded {
+                config: &self.node.digest,
+                changed,
+                by,
+            }
+            .emit();
         }
         self.publish_snapshot();
         self.admin.pause.send_replace(false);
@@ -909,7 +1201,10 @@ impl Driver {
         while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
             self.services.old_daemons.add(Link::new(socket));
         }
-        if sockets.iter().any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _))) {
+        if sockets
+            .iter()
+            .any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _)))
+        {
             self.services.old_daemons.close_udp_listeners();
         }
         if state.reload_again {
@@ -919,31 +1214,56 @@ impl Driver {
     }
 
     fn restore(&mut self, state: &State, now: Time) {
-        self.network.peers.restore(&state.envelopes, state.senders().collect(), now);
+        self.network
+            .peers
+            .restore(&state.envelopes, state.senders().collect(), now);
         self.core.restore(&state.core, state.inputs(now), now);
         self.report.started_at = state.started_at;
         self.report.events.inherit(state.events.clone());
-        let is_down = |id| self.core.backend(id).is_some_and(|(_, one)| one.verdict() == core::Verdict::Down);
+        let is_down = |id| {
+            self.core
+                .backend(id)
+                .is_some_and(|(_, one)| one.verdict() == core::Verdict::Down)
+        };
         self.report.metrics.set_down(is_down);
         self.report.status.restore_members(&self.core, now);
-        self.network.cluster.expected_nodes.left.clone_from(&state.left);
-        self.network.cluster.expected_nodes.edits.clone_from(&state.edits);
-        let owed =
-            state.failed_notify.iter().map(|(vip, cause)| (*vip, cause.parse().unwrap_or(Cause::Ready)));
+        self.network
+            .cluster
+            .expected_nodes
+            .left
+            .clone_from(&state.left);
+        self.network
+            .cluster
+            .expected_nodes
+            .edits
+            .clone_from(&state.edits);
+        let owed = state
+            .failed_notify
+            .iter()
+            .map(|(vip, cause)| (*vip, cause.parse().unwrap_or(Cause::Ready)));
         self.health.notify.restore(&owed.collect(), &self.core, now);
         for (vip, since) in &state.changed_at {
-            self.report.failovers.restore(*vip, *since, self.core.holder(*vip, now));
+            self.report
+                .failovers
+                .restore(*vip, *since, self.core.holder(*vip, now));
         }
         self.guard.record_former_routes(&state.routes);
-        self.guard.restore(&state.locations, state.fence_missing.clone(), &self.core);
+        self.guard
+            .restore(&state.locations, state.fence_missing.clone(), &self.core);
     }
 
     // The stop.
 
     fn begin_stop(&mut self, error: Option<Failure>) {
         if self.stop.is_none() {
-            Event::NodeStopping { node: &self.node.identity.name }.emit();
-            self.stop = Some(Stop { error, _span: tracing::info_span!(parent: None, "node.stop") });
+            Event::NodeStopping {
+                node: &self.node.identity.name,
+            }
+            .emit();
+            self.stop = Some(Stop {
+                error,
+                _span: tracing::info_span!(parent: None, "node.stop"),
+            });
         } else if error.is_some() {
             // Only an operator can end the draining.
             return;

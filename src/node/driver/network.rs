@@ -24,12 +24,14 @@ use chinthe_privileged::guard::clock;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal::{Channel, Keyring};
 
-/// More datagrams than fit into the buffers of the sockets. So a round reads all that arrived before it, and a flood can't keep it reading.
+/// More datagrams than fit into the buffers of the sockets. So a round reads all that arrived
+/// before it, and a flood can't keep it reading.
 const READ_LIMIT: usize = 2048;
-/// How long the own address has to be missing before the node uses another one. A restart of the network or a new DHCP lease
-/// removes an address for a moment.
+/// How long the own address has to be missing before the node uses another one. A restart of the
+/// network or a new DHCP lease removes an address for a moment.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest time between two updates of this node's values in gossip. Each one reads all backends.
+/// The shortest time between two updates of this node's values in gossip. Each one reads all
+/// backends.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Network {
@@ -48,7 +50,8 @@ pub(crate) struct Network {
     check_address_at: Option<Time>,
     /// The name of a seed has other addresses than at the last choice of the own address.
     has_other_seeds: bool,
-    /// The core's revision in the values of gossip. `None` after a change that the revision doesn't count.
+    /// The core's revision in the values of gossip. `None` after a change that the revision doesn't
+    /// count.
     published_revision: Option<u64>,
     may_publish_at: Time,
 }
@@ -70,8 +73,13 @@ impl Network {
         }
     }
 
-    /// Returns the messages for the core, and whether a peer waits for a first advertisement of this node.
-    pub(super) fn read(&mut self, forwarding: &Forwarding, report: &mut Reporter) -> (Vec<Input>, bool) {
+    /// Returns the messages for the core, and whether a peer waits for a first advertisement of
+    /// this node.
+    pub(super) fn read(
+        &mut self,
+        forwarding: &Forwarding,
+        report: &mut Reporter,
+    ) -> (Vec<Input>, bool) {
         let recipients = self.peers.count();
         let (mut inputs, mut is_proven) = (Vec::new(), false);
         for _ in 0..READ_LIMIT {
@@ -102,18 +110,33 @@ impl Network {
         (inputs, has_new_peers || is_proven)
     }
 
-    pub(super) fn advertise(&mut self, mut advertisement: Advertisement, core: &mut Core, report: &Reporter) {
+    pub(super) fn advertise(
+        &mut self,
+        mut advertisement: Advertisement,
+        core: &mut Core,
+        report: &Reporter,
+    ) {
         advertisement.wall_clock = wall_clock();
-        let (sent, beacons) = self.peers.advertise(advertisement, core.take_beacon(clock::now()));
+        let (sent, beacons) = self
+            .peers
+            .advertise(advertisement, core.take_beacon(clock::now()));
         report.count_messages(Channel::Advertisement, "out", sent);
         report.count_messages(Channel::Beacon, "out", beacons);
     }
 
-    pub(super) fn send(&mut self, to: MemberId, mut message: Message, core: &Core, report: &Reporter) {
+    pub(super) fn send(
+        &mut self,
+        to: MemberId,
+        mut message: Message,
+        core: &Core,
+        report: &Reporter,
+    ) {
         if let Message::Advertisement(advertisement) = &mut message {
             advertisement.wall_clock = wall_clock();
         }
-        let Some(address) = core.members().get(to).map(Member::address) else { return };
+        let Some(address) = core.members().get(to).map(Member::address) else {
+            return;
+        };
         self.peers.send(address, &message);
         report.count_messages(Channel::Advertisement, "out", 1);
     }
@@ -126,10 +149,14 @@ impl Network {
     }
 
     pub(super) fn add_seed(&mut self, name: String, addresses: Vec<SocketAddr>) {
-        self.has_other_seeds |=
-            self.cluster.expected_nodes.resolve(name, addresses.iter().map(SocketAddr::ip).collect());
+        self.has_other_seeds |= self
+            .cluster
+            .expected_nodes
+            .resolve(name, addresses.iter().map(SocketAddr::ip).collect());
         // A name with a loopback address means this node.
-        let others = addresses.into_iter().filter(|address| !address.ip().is_loopback());
+        let others = addresses
+            .into_iter()
+            .filter(|address| !address.ip().is_loopback());
         self.has_other_peers |= self.peers.add_configured(others);
     }
 
@@ -143,15 +170,22 @@ impl Network {
     ) -> Result<Vec<Input>, Failure> {
         match news {
             gossip::Report::Directory(directory) => {
-                let changes = with_clocks(core, |clocks| self.cluster.update(directory, node, clocks));
+                let changes =
+                    with_clocks(core, |clocks| self.cluster.update(directory, node, clocks));
                 return Ok(self.apply(changes));
             }
             gossip::Report::NameTaken { address, younger } => {
-                Event::PeerNameTaken { node: &node.identity.name, address: &address.to_string(), younger }
-                    .emit();
+                Event::PeerNameTaken {
+                    node: &node.identity.name,
+                    address: &address.to_string(),
+                    younger,
+                }
+                .emit();
                 if younger {
-                    let message =
-                        format!("another node at {} has the same name, and was there first", address.ip());
+                    let message = format!(
+                        "another node at {} has the same name, and was there first",
+                        address.ip()
+                    );
                     return Err(Failure::new(
                         message,
                         "give each node its own name: `--node NAME`, or the host name",
@@ -168,16 +202,38 @@ impl Network {
                     "stop another node first, or divide the nodes into several clusters",
                 ));
             }
-            gossip::Report::Traffic { received, sent, bytes_received, bytes_sent } => {
+            gossip::Report::Traffic {
+                received,
+                sent,
+                bytes_received,
+                bytes_sent,
+            } => {
                 report.count_messages(Channel::Gossip, "in", received);
                 report.count_messages(Channel::Gossip, "out", sent);
-                report.metrics.counters.gossip_bytes.with(["in"]).inc_by(bytes_received);
-                report.metrics.counters.gossip_bytes.with(["out"]).inc_by(bytes_sent);
+                report
+                    .metrics
+                    .counters
+                    .gossip_bytes
+                    .with(["in"])
+                    .inc_by(bytes_received);
+                report
+                    .metrics
+                    .counters
+                    .gossip_bytes
+                    .with(["out"])
+                    .inc_by(bytes_sent);
             }
-            gossip::Report::Rejected(reason) => report.report_rejected(Channel::Gossip, reason, None),
+            gossip::Report::Rejected(reason) => {
+                report.report_rejected(Channel::Gossip, reason, None)
+            }
             gossip::Report::Dropped { why, count } => {
                 let labels = ["gossip", why.as_str()];
-                report.metrics.counters.peer_messages_rejected.with(labels).inc_by(count);
+                report
+                    .metrics
+                    .counters
+                    .peer_messages_rejected
+                    .with(labels)
+                    .inc_by(count);
                 tracing::debug!(reason = why.as_str(), count, "gossip dropped something");
             }
             gossip::Report::Died { restarts } => Event::GossipDied { restarts }.emit(),
@@ -185,7 +241,8 @@ impl Network {
         Ok(Vec::new())
     }
 
-    /// Continues with another configuration, whose VIPs have these `interfaces`. Returns the inputs for the core.
+    /// Continues with another configuration, whose VIPs have these `interfaces`. Returns the inputs
+    /// for the core.
     pub(super) fn reload(&mut self, interfaces: &[String], core: &Core, node: &Node) -> Vec<Input> {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
@@ -210,38 +267,62 @@ impl Network {
         self.published_revision = None;
     }
 
-    /// Passes this node's values to gossip if they may have changed. Gossip sends only those that have.
+    /// Passes this node's values to gossip if they may have changed. Gossip sends only those that
+    /// have.
     pub(super) fn publish(&mut self, core: &Core, node: &Node, secrets: &Keyring, now: Time) {
         if now >= self.may_publish_at
             && self.published_revision.replace(core.revision()) != Some(core.revision())
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
             let values = gossip_keys::node_values(core, node, own_address(node));
-            self.gossip.publish(values.into_iter().chain([gossip_keys::secret_value(&secrets.ids())]));
+            self.gossip.publish(
+                values
+                    .into_iter()
+                    .chain([gossip_keys::secret_value(&secrets.ids())]),
+            );
         }
     }
 
     /// Follows a change of this machine's interfaces or addresses. Fails if the node has to stop.
     pub(super) fn follow_host(&mut self, node: &Node) -> Result<(), Failure> {
-        let Node { config, identity, .. } = node;
+        let Node {
+            config, identity, ..
+        } = node;
         if let Err(error) = self.peers.follow_interfaces() {
             tracing::warn!("{error}");
         }
-        let is_missing = identity::current_address(config, identity, &ThisHost) != Some(identity.address);
-        self.check_address_at =
-            is_missing.then(|| self.check_address_at.unwrap_or(clock::now() + ADDRESS_TIMEOUT));
-        let Some(name) = identity::late_name(config, identity, &ThisHost).filter(|_| !self.is_name_chosen)
+        let is_missing =
+            identity::current_address(config, identity, &ThisHost) != Some(identity.address);
+        self.check_address_at = is_missing.then(|| {
+            self.check_address_at
+                .unwrap_or(clock::now() + ADDRESS_TIMEOUT)
+        });
+        let Some(name) =
+            identity::late_name(config, identity, &ThisHost).filter(|_| !self.is_name_chosen)
         else {
             return Ok(());
         };
         let message = format!("this node is `{name}`: its address has arrived after the start");
-        Err(Failure::new(message, "start chinthe again, as systemd does"))
+        Err(Failure::new(
+            message,
+            "start chinthe again, as systemd does",
+        ))
     }
 
-    /// Uses another address of this machine if the own one has been missing for a while, or the configured one is back. A node
-    /// that is alone also follows the seeds' names. Returns the new address.
-    pub(super) fn check_address(&mut self, core: &Core, node: &mut Node, now: Time) -> Option<IpAddr> {
-        let is_alone = || core.members().iter().all(|(_, member)| member.state(now) != MemberState::Alive);
+    /// Uses another address of this machine if the own one has been missing for a while, or the
+    /// configured one is back. A node that is alone also follows the seeds' names. Returns the new
+    /// address.
+    pub(super) fn check_address(
+        &mut self,
+        core: &Core,
+        node: &mut Node,
+        now: Time,
+    ) -> Option<IpAddr> {
+        let is_alone = || {
+            core.members()
+                .iter()
+                .all(|(_, member)| member.state(now) != MemberState::Alive)
+        };
         let address = if std::mem::take(&mut self.has_other_seeds) && is_alone() {
             let resolve = |name: &str| self.cluster.expected_nodes.addresses_of(name);
             identity::address_for_seeds(&node.config, &node.identity, resolve, &ThisHost)?
@@ -258,10 +339,15 @@ impl Network {
             .inspect_err(|error| tracing::warn!("can't use another address: {error}"))
             .ok()?;
         let before = std::mem::replace(&mut node.identity.address, address);
-        Event::NodeMoved { node: &node.identity.name, from: &before.to_string(), to: &address.to_string() }
-            .emit();
+        Event::NodeMoved {
+            node: &node.identity.name,
+            from: &before.to_string(),
+            to: &address.to_string(),
+        }
+        .emit();
         (self.check_address_at, self.has_other_peers) = (None, true);
-        self.gossip.set_address(SocketAddr::new(address, peers::PORT));
+        self.gossip
+            .set_address(SocketAddr::new(address, peers::PORT));
         Some(address)
     }
 }
@@ -269,7 +355,14 @@ impl Network {
 /// Calls `read` with the clocks of all members at this moment.
 fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
     let (wall, now) = (wall_clock(), clock::now());
-    let ahead: BTreeMap<_, _> =
-        core.members().iter().map(|(id, member)| (id, milliseconds_ahead(member, wall, now))).collect();
-    read(Clocks { wall, now, ahead: &ahead })
+    let ahead: BTreeMap<_, _> = core
+        .members()
+        .iter()
+        .map(|(id, member)| (id, milliseconds_ahead(member, wall, now)))
+        .collect();
+    read(Clocks {
+        wall,
+        now,
+        ahead: &ahead,
+    })
 }

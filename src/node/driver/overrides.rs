@@ -25,7 +25,9 @@ pub(super) fn check(
     Ok(match &request.target {
         OverrideTarget::Vip { vip } => {
             let configured = node.config.vips.iter().find(|known| known.name == *vip);
-            OverrideTarget::Vip { vip: configured.map_or(vip.as_str(), Vip::elected_as).to_owned() }
+            OverrideTarget::Vip {
+                vip: configured.map_or(vip.as_str(), Vip::elected_as).to_owned(),
+            }
         }
         other => other.clone(),
     })
@@ -42,20 +44,29 @@ pub(super) fn entry(
     let wall_clock = wall_clock();
     Override {
         value: setting.into(),
-        stamp: core.overrides().stamp(wall_clock, member_id(&node.identity.name)),
-        expires_unix_ms: duration.map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
+        stamp: core
+            .overrides()
+            .stamp(wall_clock, member_id(&node.identity.name)),
+        expires_unix_ms: duration
+            .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
         expires_at: duration.map(|duration| now + duration),
     }
 }
 
 /// An override needs an existing target: it would have no effect because of a typing error.
 fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(), OverrideRefused> {
-    let Node { config, identity, .. } = node;
+    let Node {
+        config, identity, ..
+    } = node;
     let services = &config.services;
     match target {
         OverrideTarget::Backend { service, backend } => {
             let Some(found) = services.iter().find(|known| known.name == *service) else {
-                return check_name("service", service, services.iter().map(|service| &*service.name));
+                return check_name(
+                    "service",
+                    service,
+                    services.iter().map(|service| &*service.name),
+                );
             };
             let backends = found.backends.iter().map(|backend| &*backend.name);
             check_name(&format!("backend of `{service}`"), backend, backends)
@@ -64,19 +75,39 @@ fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(),
             let backends = services.iter().flat_map(|service| &service.backends);
             check_name("backend", backend, backends.map(|backend| &*backend.name))
         }
-        OverrideTarget::Vip { vip } => check_name("VIP", vip, config.vips.iter().map(|vip| &*vip.name)),
+        OverrideTarget::Vip { vip } => {
+            check_name("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
+        }
         OverrideTarget::Node { node } => {
             let members = core.members().iter().map(|(_, member)| member.name());
             let configured = config.cluster.nodes.keys().map(String::as_str);
-            check_name("node", node, members.chain(configured).chain([&*identity.name]))
+            check_name(
+                "node",
+                node,
+                members.chain(configured).chain([&*identity.name]),
+            )
         }
     }
 }
 
 fn check_holder(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
-    check_target(core, node, &OverrideTarget::Node { node: holder.into() })?;
-    if node.config.cluster.witness.iter().any(|witness| witness == holder) {
-        return Err(OverrideRefused::UnknownTarget(format!("`{holder}` is a witness: it can't hold a VIP")));
+    check_target(
+        core,
+        node,
+        &OverrideTarget::Node {
+            node: holder.into(),
+        },
+    )?;
+    if node
+        .config
+        .cluster
+        .witness
+        .iter()
+        .any(|witness| witness == holder)
+    {
+        return Err(OverrideRefused::UnknownTarget(format!(
+            "`{holder}` is a witness: it can't hold a VIP"
+        )));
     }
     Ok(())
 }
@@ -106,18 +137,32 @@ mod tests {
 
     fn drain(target: OverrideTarget) -> Result<OverrideList, String> {
         let (config, identity, mut core) = example::node();
-        let node = Node { config: config.into(), identity, digest: String::new() };
+        let node = Node {
+            config: config.into(),
+            identity,
+            digest: String::new(),
+        };
         let settings = vec![OverrideSetting::State(AdminState::Drain)];
-        let request = OverrideRequest { target, settings, duration: None };
+        let request = OverrideRequest {
+            target,
+            settings,
+            duration: None,
+        };
         let target = check(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
         let entry = entry(&core, &node, &request.settings[0], None, Time::ZERO);
         core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
-        Ok(crate::report::snapshot::overrides(&core, &node.identity, Time::ZERO))
+        Ok(crate::report::snapshot::overrides(
+            &core,
+            &node.identity,
+            Time::ZERO,
+        ))
     }
 
     #[test]
     fn an_override_is_in_force_at_once() {
-        let overrides = drain(OverrideTarget::Node { node: "ha1".into() }).expect("the node exists").entries;
+        let overrides = drain(OverrideTarget::Node { node: "ha1".into() })
+            .expect("the node exists")
+            .entries;
         assert_eq!(overrides.len(), 1);
         assert_eq!(overrides[0].by, "ha1");
     }
@@ -126,9 +171,18 @@ mod tests {
     fn a_wrong_name_is_refused_with_a_similar_one() {
         let node = |node: &str| OverrideTarget::Node { node: node.into() };
         let refused = |target| drain(target).expect_err("the name is wrong");
-        assert_eq!(refused(node("ha9")), "there is no node called `ha9`: did you mean `ha1`?");
+        assert_eq!(
+            refused(node("ha9")),
+            "there is no node called `ha9`: did you mean `ha1`?"
+        );
         assert_eq!(refused(node("web9")), "there is no node called `web9`");
-        let backend = OverrideTarget::Backend { service: "myweb".into(), backend: "wbe1".into() };
-        assert_eq!(refused(backend), "there is no backend of `myweb` called `wbe1`: did you mean `web1`?");
+        let backend = OverrideTarget::Backend {
+            service: "myweb".into(),
+            backend: "wbe1".into(),
+        };
+        assert_eq!(
+            refused(backend),
+            "there is no backend of `myweb` called `wbe1`: did you mean `web1`?"
+        );
     }
 }

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::expected_nodes::Edits;
 use crate::cluster::gossip_keys::{self, Clocks};
-use chinthe_core::{self as core, Core, Incarnation, Input, MemberId, Override, SavedState, Time, VipId};
+use chinthe_core::{
+    self as core, Core, Incarnation, Input, MemberId, Override, SavedState, Time, VipId,
+};
 use chinthe_wire::message;
 use chinthe_wire::seal::SavedEnvelope;
 
@@ -58,17 +60,25 @@ impl State {
             address: member.address(),
             incarnation: member.incarnation(),
             seen_at: member.last_seen_at(),
-            advertisement: message::encode(&core::Message::Advertisement(member.advertisement().clone())),
+            advertisement: message::encode(&core::Message::Advertisement(
+                member.advertisement().clone(),
+            )),
         });
         let overrides = core
             .overrides()
             .iter()
             .map(|(target, entry)| (gossip_keys::override_value(target, entry), entry.expires_at));
-        Self { members: members.collect(), overrides: overrides.collect(), ..Self::default() }
+        Self {
+            members: members.collect(),
+            overrides: overrides.collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn senders(&self) -> impl Iterator<Item = (MemberId, IpAddr)> {
-        self.members.iter().map(|member| (member.id, member.address))
+        self.members
+            .iter()
+            .map(|member| (member.id, member.address))
     }
 
     /// The members and the overrides as inputs, each with the time of its arrival.
@@ -84,9 +94,18 @@ impl State {
             Some((input, member.seen_at))
         });
         let overrides = self.overrides.iter().filter_map(|(text, expires_at)| {
-            let (target, entry) =
-                gossip_keys::parse_override(text, Clocks { wall: 0, now, ahead: &BTreeMap::new() })?;
-            let entry = Override { expires_at: *expires_at, ..entry };
+            let (target, entry) = gossip_keys::parse_override(
+                text,
+                Clocks {
+                    wall: 0,
+                    now,
+                    ahead: &BTreeMap::new(),
+                },
+            )?;
+            let entry = Override {
+                expires_at: *expires_at,
+                ..entry
+            };
             Some((Input::Override { target, entry }, now))
         });
         members.chain(overrides).collect()

@@ -12,10 +12,14 @@ pub(crate) struct EventHistory {
 }
 
 impl EventHistory {
-    /// Also returns the task that stores the events: the inherited ones, then `own`. It begins after [`inherit`](Self::inherit).
+    /// Also returns the task that stores the events: the inherited ones, then `own`. It begins
+    /// after [`inherit`](Self::inherit).
     pub(crate) fn new(mut own: log::Events) -> (Self, impl Future<Output = ()>) {
         let (log, (inherited, lines)) = (EventLog::default(), oneshot::channel());
-        let history = Self { log: log.clone(), inherited: Some(inherited) };
+        let history = Self {
+            log: log.clone(),
+            inherited: Some(inherited),
+        };
         let store = async move {
             let read = |line: &str| Record::read(serde_json::from_str(line).ok()?);
             for record in lines.await.unwrap_or_default().lines().filter_map(read) {

@@ -1,6 +1,7 @@
 //! Why each node holds a VIP, is a candidate for it, or can't hold it.
 //!
-//! This module puts into words what the nodes advertise. `core/policy` has the decisions and their reasons.
+//! This module puts into words what the nodes advertise. `core/policy` has the decisions and their
+//! reasons.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Reason, Time, Tracked,
-    VipAdvertisement, VipState, Weight,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Reason, Time,
+    Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -53,7 +54,10 @@ impl Explainer<'_> {
         let views = self.views(vip);
         let holder = self.core.holder(vip_id(vip.elected_as()), self.now);
         let holder = holder.and_then(|id| views.iter().find(|view| view.id == id));
-        let best = views.iter().filter(|view| view.is_eligible()).max_by_key(|view| view.priority());
+        let best = views
+            .iter()
+            .filter(|view| view.is_eligible())
+            .max_by_key(|view| view.priority());
         let best = best.map_or("", |view| view.name);
         let mut candidates: Vec<status::Candidate> = views
             .iter()
@@ -64,19 +68,23 @@ impl Explainer<'_> {
                 explanation: Some(self.explain(vip, view, holder, best)),
             })
             .collect();
-        candidates.sort_by(|a, b| (b.effective_priority, &a.node).cmp(&(a.effective_priority, &b.node)));
+        candidates
+            .sort_by(|a, b| (b.effective_priority, &a.node).cmp(&(a.effective_priority, &b.node)));
         candidates
     }
 
     fn views(&self, vip: &config::Vip) -> Vec<CandidateView<'_>> {
-        let own = self.core.advertised(vip.id, self.now).map(|advertised| CandidateView {
-            id: member_id(&self.identity.name),
-            name: &self.identity.name,
-            state: MemberState::Alive,
-            silent_for: Duration::ZERO,
-            advertised,
-            is_comparable: true,
-        });
+        let own = self
+            .core
+            .advertised(vip.id, self.now)
+            .map(|advertised| CandidateView {
+                id: member_id(&self.identity.name),
+                name: &self.identity.name,
+                state: MemberState::Alive,
+                silent_for: Duration::ZERO,
+                advertised,
+                is_comparable: true,
+            });
         let others = self.core.members().iter().filter_map(|(id, member)| {
             Some(CandidateView {
                 id,
@@ -93,30 +101,52 @@ impl Explainer<'_> {
     }
 
     pub(super) fn is_witness(&self, name: &str) -> bool {
-        self.config.cluster.witness.iter().any(|witness| witness == name)
+        self.config
+            .cluster
+            .witness
+            .iter()
+            .any(|witness| witness == name)
     }
 
     /// The result of a tracked service or check on a node, if this node has one.
     fn result(&self, tracked: Tracked, id: MemberId) -> Option<CheckResult> {
         let is_own = id == member_id(&self.identity.name);
         match tracked {
-            Tracked::Service(service) if is_own => Some(self.core.service(service)?.is_healthy().into()),
+            Tracked::Service(service) if is_own => {
+                Some(self.core.service(service)?.is_healthy().into())
+            }
             Tracked::Service(service) => Some(self.core.service(service)?.is_reached_by(id).into()),
             Tracked::Check(check) if is_own => Some(self.core.check_result(check)),
-            Tracked::Check(_) => self.check_results.get(&id)?.get(self.config.position(tracked)?).copied(),
+            Tracked::Check(_) => self
+                .check_results
+                .get(&id)?
+                .get(self.config.position(tracked)?)
+                .copied(),
         }
     }
 
-    /// Each tracked service and check with its result on a node and its contribution there. Empty if that is unknown.
+    /// Each tracked service and check with its result on a node and its contribution there. Empty
+    /// if that is unknown.
     fn tracks<'a>(
         &self,
         vip: &'a config::Vip,
         view: &CandidateView<'_>,
     ) -> Vec<(&'a Track, CheckResult, Contribution)> {
-        let tracks = vip.track.iter().filter(|_| view.is_comparable && !self.is_witness(view.name));
+        let tracks = vip
+            .track
+            .iter()
+            .filter(|_| view.is_comparable && !self.is_witness(view.name));
         let evaluate = |track: &'a Track| {
             let result = self.result(track.what, view.id).unwrap_or_default();
-            (track, result, Weight { weight: track.weight, reverse: track.reverse }.apply(result))
+            (
+                track,
+                result,
+                Weight {
+                    weight: track.weight,
+                    reverse: track.reverse,
+                }
+                .apply(result),
+            )
         };
         tracks.map(evaluate).collect()
     }
@@ -132,9 +162,14 @@ impl Explainer<'_> {
         let (mut reason, of_policy) = match self.why_not_eligible(vip, view) {
             Some(text) => (text, None),
             None => {
-                let (reason, delay) =
-                    self.core.reason(vip.id, view.id, self.now).unwrap_or((Reason::Pending, Duration::ZERO));
-                (reason_text(reason, delay, vip, view, holder, best), Some(reason))
+                let (reason, delay) = self
+                    .core
+                    .reason(vip.id, view.id, self.now)
+                    .unwrap_or((Reason::Pending, Duration::ZERO));
+                (
+                    reason_text(reason, delay, vip, view, holder, best),
+                    Some(reason),
+                )
             }
         };
         let takes_over = of_policy.is_some_and(Reason::is_brief);
@@ -147,15 +182,26 @@ impl Explainer<'_> {
             vip.priority.value_on(view.name)
         };
         let tracks = self.tracks(vip, view);
-        let expected = Candidacy::new(base_priority, tracks.iter().map(|(_, _, contribution)| *contribution));
+        let expected = Candidacy::new(
+            base_priority,
+            tracks.iter().map(|(_, _, contribution)| *contribution),
+        );
         if !view.is_comparable {
-            reason = format!("{reason}; its configuration differs from that of `{}`", self.identity.name);
+            reason = format!(
+                "{reason}; its configuration differs from that of `{}`",
+                self.identity.name
+            );
         } else if view.is_eligible() && view.priority() < expected.effective_priority {
             reason += "; it reaches fewer backends than another node, which lowers its priority";
         }
         let contributions = tracks.into_iter().filter_map(|(track, _, contribution)| {
-            let Contribution::Points(points @ (..=-1 | 1..)) = contribution else { return None };
-            Some(status::Contribution { name: track.name.clone(), points })
+            let Contribution::Points(points @ (..=-1 | 1..)) = contribution else {
+                return None;
+            };
+            Some(status::Contribution {
+                name: track.name.clone(),
+                points,
+            })
         });
         Explanation {
             base_priority,
@@ -167,7 +213,9 @@ impl Explainer<'_> {
     }
 
     fn why_not_eligible(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
-        let last_seen = Timestamp::now().checked_sub(view.silent_for).unwrap_or(Timestamp::MIN);
+        let last_seen = Timestamp::now()
+            .checked_sub(view.silent_for)
+            .unwrap_or(Timestamp::MIN);
         Some(match view.state {
             MemberState::Left => "it has left the cluster".to_owned(),
             MemberState::Dead => format!("it is dead since {last_seen:.0}"),
@@ -238,14 +286,17 @@ impl Explainer<'_> {
         let state = match (track.what, result.verdict.is_up()) {
             (_, None) => format!("`{name}` has no result yet"),
             (Tracked::Check(_), Some(false)) => format!("the check `{name}` fails"),
-            (Tracked::Service(_), Some(false)) => format!("it reaches no usable backend of `{name}`"),
+            (Tracked::Service(_), Some(false)) => {
+                format!("it reaches no usable backend of `{name}`")
+            }
             (_, Some(true)) => format!("`{name}` is healthy, and `reverse = true`"),
         };
         Some(format!("{state}; weight 0 makes this a condition"))
     }
 }
 
-/// `delay` is the rest of a delay of the failback. `best` is the eligible node with the highest priority.
+/// `delay` is the rest of a delay of the failback. `best` is the eligible node with the highest
+/// priority.
 fn reason_text(
     reason: Reason,
     delay: Duration,
@@ -262,20 +313,28 @@ fn reason_text(
         }
         Reason::HoldsPinned => "an operator has moved the VIP to it".into(),
         Reason::Vacant => "it is a candidate, and the election is not over".into(),
-        Reason::AddressAnswered => "it waits, because another machine still answers for the address".into(),
+        Reason::AddressAnswered => {
+            "it waits, because another machine still answers for the address".into()
+        }
         Reason::PinnedElsewhere => format!("an operator has moved the VIP to `{name}`"),
         Reason::LowerPriority => format!("its priority is lower than that of `{name}`, {priority}"),
-        Reason::EqualPriority => format!("its priority is the same as that of `{name}`, which holds the VIP"),
-        Reason::NoPreempt => format!("`preempt = false`: it takes the VIP only when `{name}` can't hold it"),
+        Reason::EqualPriority => {
+            format!("its priority is the same as that of `{name}`, which holds the VIP")
+        }
+        Reason::NoPreempt => {
+            format!("`preempt = false`: it takes the VIP only when `{name}` can't hold it")
+        }
         Reason::PreemptDelay => {
             let delay = duration_text(vip.preempt_delay.value_on(view.name));
             format!("it takes over when it has been a candidate for {delay} (`preempt_delay`)")
         }
         Reason::PathFailed => {
-            "other nodes could not reach the services through it; `chinthe move` tries it again".into()
+            "other nodes could not reach the services through it; `chinthe move` tries it again"
+                .into()
         }
         Reason::Recovering => {
-            "it has just recovered, or may be losing its network; it waits for a few health checks".into()
+            "it has just recovered, or may be losing its network; it waits for a few health checks"
+                .into()
         }
         Reason::FewerServices => "it has backends for fewer services than another node".into(),
         Reason::GatewaySilent => {
@@ -284,28 +343,41 @@ fn reason_text(
         Reason::NoBgpSession => "it has no BGP session, and another node has one".into(),
         Reason::NoDefaultRoute => "it has no default route, and another node has one".into(),
         Reason::BackendsUnconfirmed => {
-            format!("it would use other backends than `{name}`; it waits for `rise` or `fall` health checks")
+            format!(
+                "it would use other backends than `{name}`; it waits for `rise` or `fall` health checks"
+            )
         }
-        Reason::TrackUnchecked => "a service or check that the VIP tracks has no result on it yet".into(),
+        Reason::TrackUnchecked => {
+            "a service or check that the VIP tracks has no result on it yet".into()
+        }
         Reason::HolderNotReceived => format!("it has not reported yet that it receives `{name}`"),
         Reason::GuardStarting => "its guard process is starting".into(),
         Reason::ConnectionSync => format!("it is receiving the forwarded connections of `{name}`"),
         Reason::NoMajority => "it doesn't exchange messages with a majority of the nodes".into(),
         Reason::BackendsCompared => {
-            format!("`{name}` has lost its backends, and waits for proof that this node reaches them")
+            format!(
+                "`{name}` has lost its backends, and waits for proof that this node reaches them"
+            )
         }
         Reason::PortClosed => {
-            "the port of a service is closed on it, and open on another node; check its firewall".into()
+            "the port of a service is closed on it, and open on another node; check its firewall"
+                .into()
         }
         Reason::PortUnchecked => "another node is checking its ports".into(),
         Reason::FailbackDelayed => {
-            let until = Timestamp::now().checked_add(delay).unwrap_or(Timestamp::MAX);
-            format!("the failback is delayed until {until:.0}, because this node has lost the VIP repeatedly")
+            let until = Timestamp::now()
+                .checked_add(delay)
+                .unwrap_or(Timestamp::MAX);
+            format!(
+                "the failback is delayed until {until:.0}, because this node has lost the VIP repeatedly"
+            )
         }
         Reason::BetterNodeExpected => {
             format!("`{name}` waits a moment for a still better node, which may be starting")
         }
-        Reason::NotFirst => format!("`{name}` keeps the VIP for now; another node is first in line for it"),
+        Reason::NotFirst => {
+            format!("`{name}` keeps the VIP for now; another node is first in line for it")
+        }
         Reason::Pending => format!("it has not exchanged its latest state with `{name}` yet"),
     }
 }

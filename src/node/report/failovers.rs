@@ -8,7 +8,8 @@
 //!         ├────── detect ────┼───── elect ────┼──── assign ───┼─── announce ───┼ first_connection ┤
 //! ```
 //!
-//! The old holder reports its release if it is alive. Every other node reports when it sees the new holder.
+//! The old holder reports its release if it is alive. Every other node reports when it sees the new
+//! holder.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +25,8 @@ use chinthe_wire::member_id;
 
 /// How long a new holder waits for its first client.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long connects to backends count as consequences of a takeover. Clients resend after 1 and 3 s.
+/// How long connects to backends count as consequences of a takeover. Clients resend after 1 and
+/// 3 s.
 const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 
 /// The takeovers of all VIPs, as this node sees them.
@@ -87,7 +89,11 @@ struct Move {
 
 impl Timeline {
     fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), state_since: Timestamp::now(), ..Self::default() }
+        Self {
+            name: name.to_owned(),
+            state_since: Timestamp::now(),
+            ..Self::default()
+        }
     }
 
     /// A VIP without a holder has not moved yet: every takeover has such a moment.
@@ -98,7 +104,10 @@ impl Timeline {
         };
         let old_holder = self.holder.replace(holder);
         let vacant_since = self.vacant_since.take();
-        (old_holder != Some(holder)).then_some(Move { old_holder, vacant_since })
+        (old_holder != Some(holder)).then_some(Move {
+            old_holder,
+            vacant_since,
+        })
     }
 }
 
@@ -107,7 +116,11 @@ impl FailoverReport {
         Self {
             cluster: config.cluster.name.clone(),
             node: node.clone(),
-            vips: config.vips.iter().map(|vip| (vip.id, Timeline::new(&vip.name))).collect(),
+            vips: config
+                .vips
+                .iter()
+                .map(|vip| (vip.id, Timeline::new(&vip.name)))
+                .collect(),
             tracing,
             connects: None,
             reported_decisions: 0,
@@ -119,7 +132,12 @@ impl FailoverReport {
         let mut before = std::mem::take(&mut self.vips);
         for vip in &config.vips {
             let id = vip.id;
-            self.vips.insert(id, before.remove(&id).unwrap_or_else(|| Timeline::new(&vip.name)));
+            self.vips.insert(
+                id,
+                before
+                    .remove(&id)
+                    .unwrap_or_else(|| Timeline::new(&vip.name)),
+            );
         }
     }
 
@@ -136,21 +154,37 @@ impl FailoverReport {
         }
     }
 
-    pub(crate) fn record_transition(&mut self, transition: Transition, metrics: &Metrics, now: Time) {
-        let Some(vip) = self.vips.get_mut(&transition.vip) else { return };
+    pub(crate) fn record_transition(
+        &mut self,
+        transition: Transition,
+        metrics: &Metrics,
+        now: Time,
+    ) {
+        let Some(vip) = self.vips.get_mut(&transition.vip) else {
+            return;
+        };
         let trace = FailoverTrace::of(&self.cluster, &vip.name, transition.term);
         metrics.transition(&vip.name, &transition, trace);
         vip.state_since = Timestamp::now();
         Event::of_transition(&vip.name, &transition).emit();
         let release_ordered_at = vip.release_ordered_at.take();
         if transition.to == VipState::Active {
-            vip.acquired = Some(Acquired { transition, old_holder: vip.holder, at: now });
+            vip.acquired = Some(Acquired {
+                transition,
+                old_holder: vip.holder,
+                at: now,
+            });
         } else if transition.from == VipState::Active {
             (vip.acquired, vip.awaited_client) = (None, None);
             if let Some(tracing) = &self.tracing {
                 // The release belongs to the trace of the next takeover, whose term is one higher.
                 let term = transition.term.saturating_add(1);
-                let takeover = Takeover { vip: &vip.name, term, from: Some(&self.node.name), to: None };
+                let takeover = Takeover {
+                    vip: &vip.name,
+                    term,
+                    from: Some(&self.node.name),
+                    to: None,
+                };
                 let duration = release_ordered_at.map_or(Duration::ZERO, |at| now.since(at));
                 tracing.release(&takeover, &transition, duration);
             }
@@ -166,45 +200,83 @@ impl FailoverReport {
         proxy: &Proxy,
         now: Time,
     ) {
-        let Some(timeline) = self.vips.get_mut(&vip) else { return };
-        let Some(Acquired { transition, old_holder, at }) = timeline.acquired.take() else { return };
-        let Some(phases) = transition.phases else { return };
+        let Some(timeline) = self.vips.get_mut(&vip) else {
+            return;
+        };
+        let Some(Acquired {
+            transition,
+            old_holder,
+            at,
+        }) = timeline.acquired.take()
+        else {
+            return;
+        };
+        let Some(phases) = transition.phases else {
+            return;
+        };
         let (term, announce) = (transition.term, now.since(at));
         let trace = FailoverTrace::of(&self.cluster, &timeline.name, term);
         let total = phases.detect + phases.elect + phases.assign + announce;
         metrics.failover_phase(&timeline.name, "announce", announce, trace);
         metrics.failover_phase(&timeline.name, "total", total, trace);
         let watch = ConnectWatch::new(proxy);
-        self.connects = Some(ConnectsAfterTakeover { trace, until: now + AFTER_TAKEOVER, watch });
+        self.connects = Some(ConnectsAfterTakeover {
+            trace,
+            until: now + AFTER_TAKEOVER,
+            watch,
+        });
         let trace_id = &trace.trace.to_string();
         Event::of_takeover(&timeline.name, &transition, phases, announce, trace_id).emit();
         if let Some(tracing) = &self.tracing {
             let from = old_holder.map(|id| member_name(core, &self.node, id));
-            let takeover =
-                Takeover { vip: &timeline.name, term, from: from.as_deref(), to: Some(&self.node.name) };
+            let takeover = Takeover {
+                vip: &timeline.name,
+                term,
+                from: from.as_deref(),
+                to: Some(&self.node.name),
+            };
             tracing.failover(&takeover, &transition, announce);
             let connections = accepted_connections(proxy);
-            timeline.awaited_client = Some(AwaitedClient { term, since: now, connections });
+            timeline.awaited_client = Some(AwaitedClient {
+                term,
+                since: now,
+                connections,
+            });
         }
     }
 
     /// Reports VIPs that have another holder than before. True if there is any.
     pub(crate) fn report_moves(&mut self, core: &Core, now: Time) -> bool {
-        if std::mem::replace(&mut self.reported_decisions, core.vip_decisions()) == core.vip_decisions() {
+        if std::mem::replace(&mut self.reported_decisions, core.vip_decisions())
+            == core.vip_decisions()
+        {
             return false;
         }
         let me = member_id(&self.node.name);
         let mut has_moved = false;
         for vip in core.vips() {
-            let Some(timeline) = self.vips.get_mut(&vip.id()) else { continue };
+            let Some(timeline) = self.vips.get_mut(&vip.id()) else {
+                continue;
+            };
             let holder = core.holder(vip.id(), now);
-            let Some((moved, holder)) = timeline.update_holder(holder, now).zip(holder) else { continue };
+            let Some((moved, holder)) = timeline.update_holder(holder, now).zip(holder) else {
+                continue;
+            };
             has_moved = true;
             let name = |id| member_name(core, &self.node, id);
             let (from, to) = (moved.old_holder.map(name), name(holder));
             let (vip, term, from) = (vip.name(), vip.term(), from.as_deref());
-            let trace_id = &FailoverTrace::of(&self.cluster, vip, term).trace.to_string();
-            Event::VipMoved { vip, from, to: &to, term, trace_id }.emit();
+            let trace_id = &FailoverTrace::of(&self.cluster, vip, term)
+                .trace
+                .to_string();
+            Event::VipMoved {
+                vip,
+                from,
+                to: &to,
+                term,
+                trace_id,
+            }
+            .emit();
             if let (Some(old_holder), Some(tracing)) = (moved.old_holder, &self.tracing)
                 && holder != me
                 && old_holder != me
@@ -213,13 +285,22 @@ impl FailoverReport {
                     Some(member) if member.state(now) > MemberState::Alive => member.last_seen_at(),
                     Some(_) | None => moved.vacant_since.unwrap_or(now),
                 };
-                tracing.observe(&Takeover { vip, term, from, to: Some(&to) }, now.since(since));
+                tracing.observe(
+                    &Takeover {
+                        vip,
+                        term,
+                        from,
+                        to: Some(&to),
+                    },
+                    now.since(since),
+                );
             }
         }
         has_moved
     }
 
-    /// Reports the first client of a new holder, and how long its first connects to the backends take.
+    /// Reports the first client of a new holder, and how long its first connects to the backends
+    /// take.
     pub(crate) fn report_connections(
         &mut self,
         proxy: &Proxy,
@@ -228,17 +309,39 @@ impl FailoverReport {
         now: Time,
     ) {
         if let Some(tracing) = &self.tracing {
-            for Timeline { name, awaited_client, .. } in self.vips.values_mut() {
-                let Some(AwaitedClient { term, since, connections }) = *awaited_client else { continue };
+            for Timeline {
+                name,
+                awaited_client,
+                ..
+            } in self.vips.values_mut()
+            {
+                let Some(AwaitedClient {
+                    term,
+                    since,
+                    connections,
+                }) = *awaited_client
+                else {
+                    continue;
+                };
                 let has_client = accepted_connections(proxy) > connections;
                 if has_client {
-                    let takeover = Takeover { vip: name, term, from: None, to: Some(&self.node.name) };
+                    let takeover = Takeover {
+                        vip: name,
+                        term,
+                        from: None,
+                        to: Some(&self.node.name),
+                    };
                     tracing.first_connection(&takeover, now.since(since));
                 }
                 awaited_client.take_if(|_| has_client || now.since(since) > FIRST_CLIENT_TIMEOUT);
             }
         }
-        if let Some(ConnectsAfterTakeover { trace, until, watch }) = &mut self.connects {
+        if let Some(ConnectsAfterTakeover {
+            trace,
+            until,
+            watch,
+        }) = &mut self.connects
+        {
             for (id, duration) in watch.new_connects(proxy) {
                 if let Some(service) = config.services.iter().find(|service| service.id == id) {
                     metrics.connected_after_failover(&service.name, duration, *trace);
@@ -258,7 +361,11 @@ impl FailoverReport {
 
 /// All connections that this node has accepted since its start.
 fn accepted_connections(proxy: &Proxy) -> u64 {
-    proxy.service_counters().values().map(|service| service.connections).sum()
+    proxy
+        .service_counters()
+        .values()
+        .map(|service| service.connections)
+        .sum()
 }
 
 #[cfg(test)]
@@ -272,7 +379,13 @@ mod tests {
     fn a_takeover_is_complete_when_the_vip_is_announced() {
         let (config, node, core, now) = example::holder();
         let metrics = Metrics::new(&config, "");
-        let proxy = Proxy::start(Plan::new(&[]), Vec::new(), config.proxy.clone(), |_| {}, |_| {});
+        let proxy = Proxy::start(
+            Plan::new(&[]),
+            Vec::new(),
+            config.proxy.clone(),
+            |_| {},
+            |_| {},
+        );
         let proxy = proxy.expect("a proxy");
         let mut report = FailoverReport::new(&config, &node, None);
         let phase = Duration::from_millis(1);
@@ -286,10 +399,20 @@ mod tests {
             at: now,
             priority: 100,
             term,
-            phases: Some(Phases { detect: phase, elect: phase, assign: phase }),
+            phases: Some(Phases {
+                detect: phase,
+                elect: phase,
+                assign: phase,
+            }),
         };
         report.record_transition(transition, &metrics, now);
-        let completed = || metrics.counters.failover_duration.with(["vi_1", "total"]).get_sample_count();
+        let completed = || {
+            metrics
+                .counters
+                .failover_duration
+                .with(["vi_1", "total"])
+                .get_sample_count()
+        };
         assert_eq!(completed(), 0);
         report.complete_takeover(vip.id(), &core, &metrics, &proxy, now);
         assert_eq!(completed(), 1);
@@ -303,13 +426,26 @@ mod tests {
     fn a_vip_moves_when_another_holder_is_seen_and_not_while_it_is_vacant() {
         let (ha1, ha2) = (Some(MemberId(1)), Some(MemberId(2)));
         let mut vip = Timeline::new("vi_1");
-        assert_eq!(vip.update_holder(ha1, at(1)), Some(Move { old_holder: None, vacant_since: None }));
+        assert_eq!(
+            vip.update_holder(ha1, at(1)),
+            Some(Move {
+                old_holder: None,
+                vacant_since: None
+            })
+        );
         assert_eq!(vip.update_holder(ha1, at(2)), None);
         assert_eq!(vip.update_holder(None, at(3)), None);
         assert_eq!(vip.update_holder(None, at(4)), None);
-        let moved = Move { old_holder: ha1, vacant_since: Some(at(3)) };
+        let moved = Move {
+            old_holder: ha1,
+            vacant_since: Some(at(3)),
+        };
         assert_eq!(vip.update_holder(ha2, at(5)), Some(moved));
         assert_eq!(vip.update_holder(None, at(6)), None);
-        assert_eq!(vip.update_holder(ha2, at(7)), None, "the same holder is back");
+        assert_eq!(
+            vip.update_holder(ha2, at(7)),
+            None,
+            "the same holder is back"
+        );
     }
 }

@@ -6,10 +6,12 @@
 //!           | SERVICE-or-CHECK fails [on NODE] | SERVICE-or-CHECK works [on NODE]
 //! ```
 //!
-//! `down` and `up` may also be used for `fails` and `works`. Without `on NODE` the change is the same on all nodes.
+//! `down` and `up` may also be used for `fails` and `works`. Without `on NODE` the change is the
+//! same on all nodes.
 //!
-//! The cores of all nodes start in the present situation and run on a virtual clock ([`Rehearsal`]). Then the change
-//! happens. Delays are left out: the forecast shows the holder after all of them.
+//! The cores of all nodes start in the present situation and run on a virtual clock
+//! ([`Rehearsal`]). Then the change happens. Delays are left out: the forecast shows the holder
+//! after all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,8 +23,8 @@ use crate::setup::settings::core_settings;
 use crate::setup::validation::reduce_to_witness;
 use chinthe_config::{self as config, Config, Identity, PerNode};
 use chinthe_core::{
-    AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, Override, OverrideTarget, OverrideValue,
-    Placement, Rehearsal, Stamp, Time, Tracked, Verdict, VipId,
+    AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, Override, OverrideTarget,
+    OverrideValue, Placement, Rehearsal, Stamp, Time, Tracked, Verdict, VipId,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -54,7 +56,11 @@ enum Change {
     /// An operator drains this node.
     Drained(String),
     /// On one node, or on all.
-    Tracked { what: Tracked, works: bool, node: Option<String> },
+    Tracked {
+        what: Tracked,
+        works: bool,
+        node: Option<String>,
+    },
 }
 
 /// The assumed state of one node.
@@ -72,10 +78,14 @@ struct Node {
 
 type Nodes = BTreeMap<String, Node>;
 
-/// The assumed result of a check. A check that reads a file gets the number 0 if it works, and 1 if it fails.
+/// The assumed result of a check. A check that reads a file gets the number 0 if it works, and 1 if
+/// it fails.
 fn assumed(check: &config::Check, works: bool) -> CheckResult {
     let number = matches!(check.kind, config::CheckKind::File(_)).then_some((!works).into());
-    CheckResult { verdict: if works { Verdict::Up } else { Verdict::Down }, number }
+    CheckResult {
+        verdict: if works { Verdict::Up } else { Verdict::Down },
+        number,
+    }
 }
 
 impl ForecastInput {
@@ -88,32 +98,50 @@ impl ForecastInput {
         let changes = self.parse(changes, &nodes)?;
         let vip = vip_id(vip);
         let mut rehearsal = Rehearsal::new(self.now);
-        for name in nodes.iter().filter(|(_, node)| node.is_running).map(|(name, _)| name) {
+        for name in nodes
+            .iter()
+            .filter(|(_, node)| node.is_running)
+            .map(|(name, _)| name)
+        {
             self.start(&mut rehearsal, name, &nodes);
         }
         // The present holder comes first, also if another node would win an election.
         let present = self.core.holder(vip, self.now);
-        self.set(&mut rehearsal, &self.vip_target(), OverrideValue::Holder(pin.or(present)), 1);
+        self.set(
+            &mut rehearsal,
+            &self.vip_target(),
+            OverrideValue::Holder(pin.or(present)),
+            1,
+        );
         self.apply(&mut rehearsal, &nodes);
         rehearsal.run_for(START_TIME);
 
         for change in &changes {
             self.change(&mut rehearsal, &mut nodes, change);
         }
-        self.set(&mut rehearsal, &self.vip_target(), OverrideValue::Holder(pin), 2);
+        self.set(
+            &mut rehearsal,
+            &self.vip_target(),
+            OverrideValue::Holder(pin),
+            2,
+        );
         self.apply(&mut rehearsal, &nodes);
         rehearsal.run_for(SETTLE_TIME);
         Ok(self.result(&rehearsal, &nodes))
     }
 
-    /// Keeps the VIP, which comes first, and those that are distributed together with it. Shortens all times.
+    /// Keeps the VIP, which comes first, and those that are distributed together with it. Shortens
+    /// all times.
     fn simplify_config(&mut self, name: &str) -> Result<(), String> {
         let vips = &mut self.config.vips;
         let Some(index) = vips.iter().position(|vip| vip.name == name) else {
             return Err(format!("there is no VIP `{name}`"));
         };
         // The configuration has already given the VIP the priorities of its group.
-        let chosen = config::Vip { leader: None, ..vips.remove(index) };
+        let chosen = config::Vip {
+            leader: None,
+            ..vips.remove(index)
+        };
         let is_spread = chosen.placement == Placement::Spread;
         vips.retain(|vip| is_spread && vip.placement == Placement::Spread);
         vips.insert(0, chosen);
@@ -122,7 +150,12 @@ impl ForecastInput {
             vip.preempt_delay = PerNode::all(Duration::ZERO);
             vip.preempt_damping = false;
         }
-        for backend in self.config.services.iter_mut().flat_map(|service| &mut service.backends) {
+        for backend in self
+            .config
+            .services
+            .iter_mut()
+            .flat_map(|service| &mut service.backends)
+        {
             let check = &mut backend.check;
             (check.interval, check.interval_down, check.timeout) = (INTERVAL, INTERVAL, INTERVAL);
             check.interval_fast = INTERVAL;
@@ -144,7 +177,10 @@ impl ForecastInput {
             .collect();
         for (_, member) in self.core.members().iter() {
             let is_running = member.is_present(self.now);
-            nodes.insert(member.name().to_owned(), self.node(member.name(), member.address(), is_running));
+            nodes.insert(
+                member.name().to_owned(),
+                self.node(member.name(), member.address(), is_running),
+            );
         }
         let Identity { name, address } = &self.identity;
         nodes.insert(name.clone(), self.node(name, *address, true));
@@ -158,10 +194,17 @@ impl ForecastInput {
             let cause = if is_own {
                 self.core.obstacle_to(vip)
             } else {
-                self.core.members().get(id).and_then(|member| member.advertised(vip)?.obstacle)
+                self.core
+                    .members()
+                    .get(id)
+                    .and_then(|member| member.advertised(vip)?.obstacle)
             };
-            // The rehearsal has the same overrides and results. A node that is starting will be ready.
-            let is_rehearsed = matches!(cause, Some(Cause::Drain | Cause::Ineligible | Cause::Shutdown));
+            // The rehearsal has the same overrides and results. A node that is starting will be
+            // ready.
+            let is_rehearsed = matches!(
+                cause,
+                Some(Cause::Drain | Cause::Ineligible | Cause::Shutdown)
+            );
             Some((vip, cause.filter(|_| is_running && !is_rehearsed)?))
         });
         let backends = self.core.services().iter().map(|service| {
@@ -173,14 +216,25 @@ impl ForecastInput {
         });
         let checks = self.config.checks.iter().enumerate().map(|(index, check)| {
             let own = Some(self.core.check_result(check.id));
-            let other = || self.check_results.get(&id).and_then(|results| results.get(index)).copied();
+            let other = || {
+                self.check_results
+                    .get(&id)
+                    .and_then(|results| results.get(index))
+                    .copied()
+            };
             let result = if is_own { own } else { other() };
             result
                 .filter(|result| is_running && result.verdict == Verdict::Down)
                 .unwrap_or(assumed(check, true))
         });
         let (obstacles, checks) = (obstacles.collect(), checks.collect());
-        Node { address, is_running, obstacles, backends: backends.collect(), checks }
+        Node {
+            address,
+            is_running,
+            obstacles,
+            backends: backends.collect(),
+            checks,
+        }
     }
 
     fn parse(&self, text: &str, nodes: &Nodes) -> Result<Vec<Change>, String> {
@@ -191,14 +245,20 @@ impl ForecastInput {
                 return Err(format!("`{text}` is incomplete"));
             };
             let node = match words.next_if_eq(&"on") {
-                Some(_) => Some(words.next().ok_or_else(|| format!("`{text}` is incomplete"))?),
+                Some(_) => Some(
+                    words
+                        .next()
+                        .ok_or_else(|| format!("`{text}` is incomplete"))?,
+                ),
                 None => None,
             };
             changes.push(self.parse_change(name, state, node, nodes)?);
             match words.next() {
                 None => return Ok(changes),
                 Some("and") => {}
-                Some(word) => return Err(format!("`{word}` is not expected after `{name} {state}`")),
+                Some(word) => {
+                    return Err(format!("`{word}` is not expected after `{name} {state}`"));
+                }
             }
         }
     }
@@ -219,26 +279,53 @@ impl ForecastInput {
         };
         if node.is_none() && nodes.contains_key(name) {
             return match works {
-                Some(runs) => Ok(Change::Node { name: name.to_owned(), runs }),
+                Some(runs) => Ok(Change::Node {
+                    name: name.to_owned(),
+                    runs,
+                }),
                 None if state == "drained" => Ok(Change::Drained(name.to_owned())),
-                None => Err(format!("a node is `down`, `up` or `drained`, not `{state}`")),
+                None => Err(format!(
+                    "a node is `down`, `up` or `drained`, not `{state}`"
+                )),
             };
         }
-        let Config { services, checks, .. } = &self.config;
-        let service =
-            services.iter().find(|service| service.name == name).map(|service| Tracked::Service(service.id));
-        let check = || checks.iter().find(|check| check.name == name).map(|check| Tracked::Check(check.id));
+        let Config {
+            services, checks, ..
+        } = &self.config;
+        let service = services
+            .iter()
+            .find(|service| service.name == name)
+            .map(|service| Tracked::Service(service.id));
+        let check = || {
+            checks
+                .iter()
+                .find(|check| check.name == name)
+                .map(|check| Tracked::Check(check.id))
+        };
         let Some(what) = service.or_else(check) else {
-            let mut known: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
+            let mut known: BTreeSet<&str> = services
+                .iter()
+                .map(|service| service.name.as_str())
+                .collect();
             known.extend(checks.iter().map(|check| check.name.as_str()));
             known.extend(nodes.keys().map(String::as_str));
             let known = list(known.into_iter().collect());
-            return Err(format!("there is no node, service or check `{name}`; known are {known}"));
+            return Err(format!(
+                "there is no node, service or check `{name}`; known are {known}"
+            ));
         };
-        let works = works.ok_or_else(|| format!("a service or check `fails` or `works`, not `{state}`"))?;
+        let works =
+            works.ok_or_else(|| format!("a service or check `fails` or `works`, not `{state}`"))?;
         match node.filter(|node| !nodes.contains_key(*node)) {
-            Some(unknown) => Err(format!("there is no node `{unknown}`; known are {}", all_nodes())),
-            None => Ok(Change::Tracked { what, works, node: node.map(str::to_owned) }),
+            Some(unknown) => Err(format!(
+                "there is no node `{unknown}`; known are {}",
+                all_nodes()
+            )),
+            None => Ok(Change::Tracked {
+                what,
+                works,
+                node: node.map(str::to_owned),
+            }),
         }
     }
 
@@ -246,10 +333,17 @@ impl ForecastInput {
         match change {
             Change::Drained(name) => {
                 let target = OverrideTarget::Node { node: name.clone() };
-                self.set(rehearsal, &target, OverrideValue::State(AdminState::Drain), 2);
+                self.set(
+                    rehearsal,
+                    &target,
+                    OverrideValue::State(AdminState::Drain),
+                    2,
+                );
             }
             Change::Node { name, runs } => {
-                let Some(node) = nodes.get_mut(name) else { return };
+                let Some(node) = nodes.get_mut(name) else {
+                    return;
+                };
                 let was_running = std::mem::replace(&mut node.is_running, *runs);
                 node.obstacles.clear();
                 match (was_running, node.is_running) {
@@ -259,9 +353,12 @@ impl ForecastInput {
                 }
             }
             Change::Tracked { what, works, node } => {
-                let Some(index) = self.config.position(*what) else { return };
-                let affected =
-                    nodes.iter_mut().filter(|(name, _)| node.as_ref().is_none_or(|node| node == *name));
+                let Some(index) = self.config.position(*what) else {
+                    return;
+                };
+                let affected = nodes
+                    .iter_mut()
+                    .filter(|(name, _)| node.as_ref().is_none_or(|node| node == *name));
                 for (_, node) in affected {
                     match what {
                         Tracked::Service(_) => node.backends[index].fill(*works),
@@ -276,7 +373,10 @@ impl ForecastInput {
 
     fn start(&self, rehearsal: &mut Rehearsal, name: &str, nodes: &Nodes) {
         let Some(node) = nodes.get(name) else { return };
-        let identity = Identity { name: name.to_owned(), address: node.address };
+        let identity = Identity {
+            name: name.to_owned(),
+            address: node.address,
+        };
         let mut config = self.config.clone();
         if config.cluster.witness.contains(&identity.name) {
             reduce_to_witness(&mut config);
@@ -285,37 +385,73 @@ impl ForecastInput {
         let id = member_id(name);
         for (target, entry) in self.core.overrides().iter() {
             if entry.expires_at.is_none_or(|ends| self.now < ends) {
-                let entry = Override { expires_at: None, ..*entry };
-                rehearsal.handle(id, Input::Override { target: target.clone(), entry });
+                let entry = Override {
+                    expires_at: None,
+                    ..*entry
+                };
+                rehearsal.handle(
+                    id,
+                    Input::Override {
+                        target: target.clone(),
+                        entry,
+                    },
+                );
             }
         }
     }
 
     /// Passes links and results of health checks to all running nodes.
     fn apply(&self, rehearsal: &mut Rehearsal, nodes: &Nodes) {
-        let running =
-            || nodes.iter().filter(|(_, node)| node.is_running).map(|(name, node)| (member_id(name), node));
+        let running = || {
+            nodes
+                .iter()
+                .filter(|(_, node)| node.is_running)
+                .map(|(name, node)| (member_id(name), node))
+        };
         for (id, node) in running() {
             for (service, reached) in self.config.services.iter().zip(&node.backends) {
-                rehearsal.handle(id, Input::Listening { service: service.id, listening: true });
+                rehearsal.handle(
+                    id,
+                    Input::Listening {
+                        service: service.id,
+                        listening: true,
+                    },
+                );
                 for (backend, success) in service.backends.iter().zip(reached.iter().copied()) {
                     // A name has no address before it is resolved, and the rehearsal resolves none.
                     let address = backend.address.known();
                     let backend = backend.id;
-                    rehearsal.handle(id, Input::HealthChecked { backend, address, success });
+                    rehearsal.handle(
+                        id,
+                        Input::HealthChecked {
+                            backend,
+                            address,
+                            success,
+                        },
+                    );
                 }
                 let verdict = |reached: &bool| if *reached { Verdict::Up } else { Verdict::Down };
                 let verdicts: Vec<Verdict> = reached.iter().map(verdict).collect();
                 for (other, _) in running().filter(|(other, _)| *other != id) {
                     let verdicts = verdicts.clone();
-                    rehearsal.handle(other, Input::HealthViews { member: id, service: service.id, verdicts });
+                    rehearsal.handle(
+                        other,
+                        Input::HealthViews {
+                            member: id,
+                            service: service.id,
+                            verdicts,
+                        },
+                    );
                 }
             }
             for (check, result) in self.config.checks.iter().zip(&node.checks) {
                 let check = check.id;
                 let input = match result.number {
                     Some(number) => Input::FileChecked { check, number },
-                    None => Input::CommandChecked { check, success: result.verdict == Verdict::Up },
+                    None => Input::CommandChecked {
+                        check,
+                        success: result.verdict == Verdict::Up,
+                    },
                 };
                 rehearsal.handle(id, input);
             }
@@ -323,7 +459,11 @@ impl ForecastInput {
                 let mut mac = Mac::default();
                 mac.0.copy_from_slice(&id.0.to_be_bytes()[..6]);
                 let is_up = !node.obstacles.contains_key(&vip);
-                let state = if is_up { LinkState::Up } else { LinkState::Down };
+                let state = if is_up {
+                    LinkState::Up
+                } else {
+                    LinkState::Down
+                };
                 rehearsal.handle(id, Input::Link { vip, state, mac });
             }
             rehearsal.handle(id, Input::Synced);
@@ -331,17 +471,39 @@ impl ForecastInput {
     }
 
     fn vip_target(&self) -> OverrideTarget {
-        OverrideTarget::Vip { vip: self.config.vips[0].name.clone() }
+        OverrideTarget::Vip {
+            vip: self.config.vips[0].name.clone(),
+        }
     }
 
     /// Sets an override on all nodes. A higher `step` replaces a lower one.
-    fn set(&self, rehearsal: &mut Rehearsal, target: &OverrideTarget, value: OverrideValue, step: u64) {
+    fn set(
+        &self,
+        rehearsal: &mut Rehearsal,
+        target: &OverrideTarget,
+        value: OverrideValue,
+        step: u64,
+    ) {
         let writer = member_id(&self.identity.name);
         let Stamp { milliseconds, .. } = self.core.overrides().stamp(0, writer);
-        let stamp = Stamp { milliseconds: milliseconds.saturating_add(step), writer };
-        let entry = Override { value, stamp, expires_unix_ms: None, expires_at: None };
+        let stamp = Stamp {
+            milliseconds: milliseconds.saturating_add(step),
+            writer,
+        };
+        let entry = Override {
+            value,
+            stamp,
+            expires_unix_ms: None,
+            expires_at: None,
+        };
         for id in rehearsal.nodes() {
-            rehearsal.handle(id, Input::Override { target: target.clone(), entry });
+            rehearsal.handle(
+                id,
+                Input::Override {
+                    target: target.clone(),
+                    entry,
+                },
+            );
         }
     }
 
@@ -351,16 +513,30 @@ impl ForecastInput {
         let vip = vip_id(name);
         let holder = rehearsal.holder(vip);
         let is_source = |name: &&String| holder.is_none_or(|id| id == member_id(name));
-        let running = || nodes.iter().filter(|(_, node)| node.is_running).map(|(name, _)| name);
-        let check_results = nodes.iter().map(|(name, node)| (member_id(name), node.checks.clone()));
-        let mut result = status::Vip { name: name.clone(), ..status::Vip::default() };
-        let source =
-            running().find(is_source).and_then(|name| Some((name, rehearsal.core(member_id(name))?)));
+        let running = || {
+            nodes
+                .iter()
+                .filter(|(_, node)| node.is_running)
+                .map(|(name, _)| name)
+        };
+        let check_results = nodes
+            .iter()
+            .map(|(name, node)| (member_id(name), node.checks.clone()));
+        let mut result = status::Vip {
+            name: name.clone(),
+            ..status::Vip::default()
+        };
+        let source = running()
+            .find(is_source)
+            .and_then(|name| Some((name, rehearsal.core(member_id(name))?)));
         if let Some((name, core)) = source {
             let source = Explainer {
                 core,
                 config: &self.config,
-                identity: &Identity { name: name.clone(), address: nodes[name].address },
+                identity: &Identity {
+                    name: name.clone(),
+                    address: nodes[name].address,
+                },
                 digest: DIGEST,
                 check_results: &check_results.collect(),
                 now: rehearsal.now(),
@@ -368,24 +544,37 @@ impl ForecastInput {
             result.holder = holder.map(|_| name.clone());
             result.candidates = source.candidates(&self.config.vips[0]);
         }
-        result.candidates.retain(|candidate| nodes.get(&candidate.node).is_some_and(|node| node.is_running));
+        result.candidates.retain(|candidate| {
+            nodes
+                .get(&candidate.node)
+                .is_some_and(|node| node.is_running)
+        });
         let original = |name: &str| nodes.get(name).and_then(|node| node.obstacles.get(&vip));
         for candidate in &mut result.candidates {
             // The rehearsal knows every other obstacle only as an interface that is down.
-            if let (Some(cause), Some(explanation)) = (original(&candidate.node), &mut candidate.explanation)
+            if let (Some(cause), Some(explanation)) =
+                (original(&candidate.node), &mut candidate.explanation)
                 && *cause != Cause::LinkDown
             {
                 explanation.reason = format!("it can't hold the VIP now ({})", cause.as_str());
             }
         }
-        for name in nodes.iter().filter(|(_, node)| !node.is_running).map(|(name, _)| name) {
+        for name in nodes
+            .iter()
+            .filter(|(_, node)| !node.is_running)
+            .map(|(name, _)| name)
+        {
             let base_priority = self.config.vips[0].priority.value_on(name);
             let reason = "it is down".to_owned();
             result.candidates.push(status::Candidate {
                 node: name.clone(),
                 effective_priority: base_priority,
                 eligible: false,
-                explanation: Some(Explanation { base_priority, reason, ..Explanation::default() }),
+                explanation: Some(Explanation {
+                    base_priority,
+                    reason,
+                    ..Explanation::default()
+                }),
             });
         }
         result
@@ -428,25 +617,53 @@ address = "192.168.56.11:80"
     /// `ha1` in a cluster in which only `ha1` and `ha2` run. `ha1` doesn't hold the VIP yet.
     fn situation() -> ForecastInput {
         let (config, identity, mut core) = example::started(FILE);
-        let other = Identity { name: "ha2".into(), address: "192.168.56.22".parse().expect("an address") };
+        let other = Identity {
+            name: "ha2".into(),
+            address: "192.168.56.22".parse().expect("an address"),
+        };
         let mut ha2 = Core::new(core_settings(&config, &other, &[0; 32]), Time::ZERO);
-        let link = Input::Link { vip: vip_id("vi_1"), state: LinkState::Up, mac: Mac([2; 6]) };
+        let link = Input::Link {
+            vip: vip_id("vi_1"),
+            state: LinkState::Up,
+            mac: Mac([2; 6]),
+        };
         core.handle(link.clone(), Time::ZERO);
         ha2.handle(link, Time::ZERO);
         let advertisement: Advertisement = std::iter::from_fn(|| ha2.poll_output())
-            .find_map(|output| if let Output::Advertise(sent) = output { Some(sent) } else { None })
+            .find_map(|output| {
+                if let Output::Advertise(sent) = output {
+                    Some(sent)
+                } else {
+                    None
+                }
+            })
             .expect("it advertises at once");
         let message = Message::Advertisement(advertisement);
         let (from, incarnation) = (member_id("ha2"), Incarnation([2; 16]));
         core.handle(
-            Input::Received { from, address: other.address, incarnation, message, age: Duration::ZERO },
+            Input::Received {
+                from,
+                address: other.address,
+                incarnation,
+                message,
+                age: Duration::ZERO,
+            },
             Time::ZERO,
         );
-        ForecastInput { core, config, identity, check_results: CheckResults::new(), now: Time::ZERO }
+        ForecastInput {
+            core,
+            config,
+            identity,
+            check_results: CheckResults::new(),
+            now: Time::ZERO,
+        }
     }
 
     fn holder_if(changes: &str) -> Option<String> {
-        situation().forecast("vi_1", changes).expect("valid changes").holder
+        situation()
+            .forecast("vi_1", changes)
+            .expect("valid changes")
+            .holder
     }
 
     #[test]
@@ -469,13 +686,18 @@ address = "192.168.56.11:80"
 
     #[test]
     fn every_node_has_a_reason() {
-        let vip = situation().forecast("vi_1", "disk fails on ha1").expect("valid changes");
+        let vip = situation()
+            .forecast("vi_1", "disk fails on ha1")
+            .expect("valid changes");
         let reasons: Vec<String> = vip
             .candidates
             .into_iter()
             .map(|candidate| {
                 let explanation = candidate.explanation.expect("it is new");
-                format!("{} {}: {}", candidate.node, candidate.effective_priority, explanation.reason)
+                format!(
+                    "{} {}: {}",
+                    candidate.node, candidate.effective_priority, explanation.reason
+                )
             })
             .collect();
         assert_eq!(
@@ -490,15 +712,28 @@ address = "192.168.56.11:80"
 
     #[test]
     fn a_node_that_does_not_preempt_leaves_the_vip_where_it_is() {
-        let vip = situation().forecast("vi_1", "ha3 up and disk fails on ha1 and disk fails on ha2");
+        let vip =
+            situation().forecast("vi_1", "ha3 up and disk fails on ha1 and disk fails on ha2");
         let vip = vip.expect("valid changes");
         assert_eq!(vip.holder.as_deref(), Some("ha1"));
         let reason = |name: &str| {
-            let candidate = vip.candidates.iter().find(|candidate| candidate.node == name)?;
-            candidate.explanation.as_ref().map(|explanation| explanation.reason.as_str())
+            let candidate = vip
+                .candidates
+                .iter()
+                .find(|candidate| candidate.node == name)?;
+            candidate
+                .explanation
+                .as_ref()
+                .map(|explanation| explanation.reason.as_str())
         };
-        assert_eq!(reason("ha3"), Some("`preempt = false`: it takes the VIP only when `ha1` can't hold it"));
-        assert_eq!(reason("ha1"), Some("it keeps the VIP for now, although `ha3` has a higher priority"));
+        assert_eq!(
+            reason("ha3"),
+            Some("`preempt = false`: it takes the VIP only when `ha1` can't hold it")
+        );
+        assert_eq!(
+            reason("ha1"),
+            Some("it keeps the VIP for now, although `ha3` has a higher priority")
+        );
     }
 
     #[test]
@@ -507,16 +742,28 @@ address = "192.168.56.11:80"
             ("", "`` is incomplete"),
             ("ha1", "`ha1` is incomplete"),
             ("disk fails on", "`disk fails on` is incomplete"),
-            ("ha1 asleep", "a node is `down`, `up` or `drained`, not `asleep`"),
-            ("ha1 down or ha2 down", "`or` is not expected after `ha1 down`"),
+            (
+                "ha1 asleep",
+                "a node is `down`, `up` or `drained`, not `asleep`",
+            ),
+            (
+                "ha1 down or ha2 down",
+                "`or` is not expected after `ha1 down`",
+            ),
             (
                 "moon down",
                 "there is no node, service or check `moon`; known are `disk`, `ha1`, `ha2`, `ha3`, `myweb`",
             ),
-            ("disk fails on moon", "there is no node `moon`; known are `ha1`, `ha2`, `ha3`"),
+            (
+                "disk fails on moon",
+                "there is no node `moon`; known are `ha1`, `ha2`, `ha3`",
+            ),
         ] {
             assert_eq!(situation().forecast("vi_1", changes), Err(error.to_owned()));
         }
-        assert_eq!(situation().forecast("vi_9", "ha1 down"), Err("there is no VIP `vi_9`".to_owned()));
+        assert_eq!(
+            situation().forecast("vi_9", "ha1 down"),
+            Err("there is no VIP `vi_9`".to_owned())
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What has gone wrong lately, as far as the core does not store it: the reasons that the status shows.
+//! What has gone wrong lately, as far as the core does not store it: the reasons that the status
+//! shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +7,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId, VipInstance};
+use chinthe_core::{
+    Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId, VipInstance,
+};
 use chinthe_health::{CommandFailure, HealthCheckFailure, NotifyFailure};
 use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
@@ -14,11 +17,14 @@ use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
 pub(super) const RECENT: Duration = Duration::from_secs(10);
-/// A closed client counts for a shorter time: the last ones are closed some seconds after the repair.
+/// A closed client counts for a shorter time: the last ones are closed some seconds after the
+/// repair.
 const TURNED_AWAY: Duration = Duration::from_secs(5);
-/// How long the proxy can need to learn that a backend is up, and to report the clients that it has closed until then.
+/// How long the proxy can need to learn that a backend is up, and to report the clients that it has
+/// closed until then.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
-/// Dropped packets count for this long unless later ones leave, because the clients of stalled connections repeat them less and less often.
+/// Dropped packets count for this long unless later ones leave, because the clients of stalled
+/// connections repeat them less and less often.
 const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
 /// A long stall counts for this long, so that an operator sees it.
 const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
@@ -42,7 +48,8 @@ pub(crate) struct Incidents {
     /// The VIPs whose `notify` has failed for their latest transition, with the reason.
     pub(crate) notify_failures: BTreeMap<VipId, NotifyFailure>,
     refused: BTreeMap<IpAddr, Refused>,
-    /// For each service that has reached a limit of connections: the source of most of them, if there was one.
+    /// For each service that has reached a limit of connections: the source of most of them, if
+    /// there was one.
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
@@ -72,8 +79,8 @@ struct Refused {
 }
 
 impl Incidents {
-    /// The problems of the node as a whole. `peer_at` names the node at an address. `shortage_at`: when the proxy last lacked
-    /// file descriptors or memory.
+    /// The problems of the node as a whole. `peer_at` names the node at an address. `shortage_at`:
+    /// when the proxy last lacked file descriptors or memory.
     pub(crate) fn problems(
         &self,
         peer_at: impl Fn(IpAddr) -> Peer,
@@ -81,20 +88,39 @@ impl Incidents {
         now: Time,
     ) -> Vec<Problem<'_>> {
         let refused = self.refused(now).map(|(address, reject)| match reject {
-            Reject::Own => Problem::NameTaken { peer: peer_at(address) },
-            _ => Problem::PeerRefused { peer: peer_at(address), reject },
+            Reject::Own => Problem::NameTaken {
+                peer: peer_at(address),
+            },
+            _ => Problem::PeerRefused {
+                peer: peer_at(address),
+                reject,
+            },
         });
-        let drops_copies = self.copies_dropped_at.is_some_and(|at| now.since(at) < DROPS_COUNT_FOR);
-        let lacks_resources = self.out_of_resources.max(shortage_at).is_some_and(|at| now.since(at) < RECENT);
+        let drops_copies = self
+            .copies_dropped_at
+            .is_some_and(|at| now.since(at) < DROPS_COUNT_FOR);
+        let lacks_resources = self
+            .out_of_resources
+            .max(shortage_at)
+            .is_some_and(|at| now.since(at) < RECENT);
         refused
             .chain(drops_copies.then_some(Problem::DrainingBlocked {}))
             .chain(lacks_resources.then_some(Problem::OutOfResources {}))
-            .chain(self.late_at.filter(|at| now.since(*at) < STALL_COUNTS_FOR).map(|_| Problem::NodeLate {}))
-            .chain(self.reload_error.as_deref().map(|error| Problem::ReloadRefused { error }))
+            .chain(
+                self.late_at
+                    .filter(|at| now.since(*at) < STALL_COUNTS_FOR)
+                    .map(|_| Problem::NodeLate {}),
+            )
+            .chain(
+                self.reload_error
+                    .as_deref()
+                    .map(|error| Problem::ReloadRefused { error }),
+            )
             .collect()
     }
 
-    /// Records that the control loop was late, if it has used up more than a quarter of `hang_timeout`.
+    /// Records that the control loop was late, if it has used up more than a quarter of
+    /// `hang_timeout`.
     pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
         if late > hang_timeout / 4 {
             self.late_at = Some(now);
@@ -103,7 +129,10 @@ impl Incidents {
 
     /// Why the first address of a backend with a failed health check has failed.
     pub(crate) fn backend_failure(&self, backend: &Backend) -> Option<&HealthCheckFailure> {
-        backend.endpoints().iter().find_map(|endpoint| self.endpoint_failure(backend, endpoint))
+        backend
+            .endpoints()
+            .iter()
+            .find_map(|endpoint| self.endpoint_failure(backend, endpoint))
     }
 
     pub(crate) fn endpoint_failure(
@@ -111,20 +140,27 @@ impl Incidents {
         backend: &Backend,
         endpoint: &Endpoint,
     ) -> Option<&HealthCheckFailure> {
-        self.backend_failures.get(&(backend.id(), endpoint.address()))
+        self.backend_failures
+            .get(&(backend.id(), endpoint.address()))
     }
 
     /// Removes the failures of checks, backends and addresses that no longer exist.
     pub(crate) fn retain(&mut self, core: &Core) {
-        self.backend_failures
-            .retain(|(id, address), _| core.backend(*id).is_some_and(|(_, one)| one.has_endpoint(*address)));
-        self.lookup_failures.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
+        self.backend_failures.retain(|(id, address), _| {
+            core.backend(*id)
+                .is_some_and(|(_, one)| one.has_endpoint(*address))
+        });
+        self.lookup_failures
+            .retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
         self.down_since.retain(|id, _| core.backend(*id).is_some());
-        self.check_failures.retain(|id, _| core.checks().contains_key(id));
-        self.notify_failures.retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
+        self.check_failures
+            .retain(|id, _| core.checks().contains_key(id));
+        self.notify_failures
+            .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
-        self.main_sources.retain(|id, _| core.service(*id).is_some());
+        self.main_sources
+            .retain(|id, _| core.service(*id).is_some());
         self.turned_away.retain(|id, _| core.service(*id).is_some());
         self.risen.retain(|id, _| core.service(*id).is_some());
     }
@@ -134,15 +170,22 @@ impl Incidents {
         self.risen.insert(service, now);
     }
 
-    /// Records that a client was closed because no backend served it: all of them refuse connections or are full.
+    /// Records that a client was closed because no backend served it: all of them refuse
+    /// connections or are full.
     pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) {
-        if self.risen.get(&service).is_none_or(|at| now.since(*at) >= PROXY_DELAY) {
+        if self
+            .risen
+            .get(&service)
+            .is_none_or(|at| now.since(*at) >= PROXY_DELAY)
+        {
             self.turned_away.insert(service, now);
         }
     }
 
     pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
-        self.turned_away.get(&service).is_some_and(|at| now.since(*at) < TURNED_AWAY)
+        self.turned_away
+            .get(&service)
+            .is_some_and(|at| now.since(*at) < TURNED_AWAY)
     }
 
     /// Records that a service has reached a limit of connections.
@@ -157,12 +200,20 @@ impl Incidents {
 
     /// Records a datagram that was refused. Only reasons that an operator can remove count.
     pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
-        if !matches!(reject, Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own) {
+        if !matches!(
+            reject,
+            Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own
+        ) {
             return;
         }
-        self.refused.retain(|_, refused| now.since(refused.last) < RECENT);
+        self.refused
+            .retain(|_, refused| now.since(refused.last) < RECENT);
         if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&from.ip()) {
-            let refused = self.refused.entry(from.ip()).or_insert(Refused { reject, since: now, last: now });
+            let refused = self.refused.entry(from.ip()).or_insert(Refused {
+                reject,
+                since: now,
+                last: now,
+            });
             (refused.reject, refused.last) = (reject, now);
         }
     }
@@ -197,16 +248,29 @@ impl Incidents {
         (now.since(*at) < RECENT || self.probed.contains_key(&vip)).then_some(*mac)
     }
 
-    /// Chooses the VIP for which this node asks for other machines now: one of those that it holds, once per second.
-    pub(crate) fn next_probe(&mut self, held: impl Iterator<Item = VipId>, now: Time) -> Option<VipId> {
-        if self.probed.values().any(|at| now.since(*at) < PROBE_INTERVAL) {
+    /// Chooses the VIP for which this node asks for other machines now: one of those that it holds,
+    /// once per second.
+    pub(crate) fn next_probe(
+        &mut self,
+        held: impl Iterator<Item = VipId>,
+        now: Time,
+    ) -> Option<VipId> {
+        if self
+            .probed
+            .values()
+            .any(|at| now.since(*at) < PROBE_INTERVAL)
+        {
             return None;
         }
         let held: BTreeSet<VipId> = held.collect();
         self.probed.retain(|vip, _| held.contains(vip));
         let vip = *held.iter().min_by_key(|vip| self.probed.get(vip))?;
         let before = self.probed.insert(vip, now);
-        if self.foreign_hosts.get(&vip).is_some_and(|(_, answered_at)| Some(*answered_at) < before) {
+        if self
+            .foreign_hosts
+            .get(&vip)
+            .is_some_and(|(_, answered_at)| Some(*answered_at) < before)
+        {
             self.foreign_hosts.remove(&vip);
         }
         Some(vip)
@@ -230,11 +294,22 @@ mod tests {
     fn a_peer_is_refused_while_its_messages_arrive_with_another_secret() {
         let (peer, mut incidents) = ("192.0.2.1:7780".parse().unwrap(), Incidents::default());
         incidents.record_rejected(peer, Reject::Key, at(1));
-        assert_eq!(incidents.refused(at(2)).count(), 0, "one datagram proves nothing");
+        assert_eq!(
+            incidents.refused(at(2)).count(),
+            0,
+            "one datagram proves nothing"
+        );
         incidents.record_rejected(peer, Reject::Unproven, at(3));
-        assert_eq!(incidents.refused(at(3)).count(), 0, "a first contact is no refusal");
+        assert_eq!(
+            incidents.refused(at(3)).count(),
+            0,
+            "a first contact is no refusal"
+        );
         incidents.record_rejected(peer, Reject::Key, at(4));
-        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Reject::Key)]);
+        assert_eq!(
+            incidents.refused(at(4)).collect::<Vec<_>>(),
+            [(peer.ip(), Reject::Key)]
+        );
         assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
     }
 
@@ -252,16 +327,33 @@ mod tests {
     #[test]
     fn a_foreign_host_counts_until_it_no_longer_answers() {
         let (vips, mac, mut incidents) = ([VipId(1), VipId(2)], Mac([2; 6]), Incidents::default());
-        let probed: Vec<_> =
-            (1..=4).map(|second| incidents.next_probe(vips.into_iter(), at(second))).collect();
-        assert_eq!(probed, [Some(VipId(1)), Some(VipId(2)), Some(VipId(1)), Some(VipId(2))]);
-        assert_eq!(incidents.next_probe(vips.into_iter(), at(4)), None, "one question per second");
+        let probed: Vec<_> = (1..=4)
+            .map(|second| incidents.next_probe(vips.into_iter(), at(second)))
+            .collect();
+        assert_eq!(
+            probed,
+            [
+                Some(VipId(1)),
+                Some(VipId(2)),
+                Some(VipId(1)),
+                Some(VipId(2))
+            ]
+        );
+        assert_eq!(
+            incidents.next_probe(vips.into_iter(), at(4)),
+            None,
+            "one question per second"
+        );
         incidents.record_foreign_host(VipId(1), mac, at(4));
         incidents.next_probe(vips.into_iter(), at(5));
         assert_eq!(incidents.foreign_host(VipId(1), at(30)), Some(mac));
         incidents.next_probe(vips.into_iter(), at(31));
         incidents.next_probe(vips.into_iter(), at(32));
-        assert_eq!(incidents.foreign_host(VipId(1), at(32)), None, "it has not answered the last question");
+        assert_eq!(
+            incidents.foreign_host(VipId(1), at(32)),
+            None,
+            "it has not answered the last question"
+        );
     }
 
     #[test]
@@ -288,11 +380,23 @@ mod tests {
 
     #[test]
     fn a_shortage_counts_for_ten_seconds() {
-        let (incidents, mut traffic) = (Incidents::default(), super::super::traffic::TrafficWatch::default());
+        let (incidents, mut traffic) = (
+            Incidents::default(),
+            super::super::traffic::TrafficWatch::default(),
+        );
         let (config, ..) = crate::setup::example::node();
         let counts = [(0, 1), (2, 2), (2, 11), (2, 12)].map(|(shortages, second)| {
-            traffic.update(&config, &chinthe_proxy::Counters { shortages, ..Default::default() }, at(second));
-            incidents.problems(|_| unreachable!(), traffic.shortage_at, at(second)).len()
+            traffic.update(
+                &config,
+                &chinthe_proxy::Counters {
+                    shortages,
+                    ..Default::default()
+                },
+                at(second),
+            );
+            incidents
+                .problems(|_| unreachable!(), traffic.shortage_at, at(second))
+                .len()
         });
         assert_eq!(counts, [0, 1, 1, 0]);
     }

@@ -35,8 +35,8 @@ use crate::services::Services;
 use crate::setup::Node;
 use chinthe_config::Vip;
 use chinthe_core::{
-    AdminState, Backend, BackendId, Claimant, Core, Override, Service, Time, Verdict, VerdictChange, VipId,
-    VipState,
+    AdminState, Backend, BackendId, Claimant, Core, Override, Service, Time, Verdict,
+    VerdictChange, VipId, VipState,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
@@ -89,8 +89,10 @@ impl Reporter {
         if self.failovers.report_moves(core, now) {
             self.status.request(None);
         }
-        self.failovers.report_connections(&services.proxy, &node.config, &self.metrics, now);
-        self.status.report_readiness(core, &node.identity.name, is_stopping);
+        self.failovers
+            .report_connections(&services.proxy, &node.config, &self.metrics, now);
+        self.status
+            .report_readiness(core, &node.identity.name, is_stopping);
         self.status.report_members(core, &self.metrics, now);
     }
 
@@ -105,9 +107,12 @@ impl Reporter {
         is_stopping: bool,
     ) {
         let now = clock::now();
-        let advertised =
-            core.members().alive_or_suspect(now).flat_map(|(_, member)| &member.advertisement().vips);
-        self.incidents.record_member_macs(advertised.map(|vip| vip.mac), now);
+        let advertised = core
+            .members()
+            .alive_or_suspect(now)
+            .flat_map(|(_, member)| &member.advertisement().vips);
+        self.incidents
+            .record_member_macs(advertised.map(|vip| vip.mac), now);
         let facts = |id| VipFacts {
             since: self.failovers.state_since(id),
             is_present: guard.supervisor.is_present(id),
@@ -122,7 +127,9 @@ impl Reporter {
             incidents: self.incidents.clone(),
             metrics: Arc::clone(&self.metrics),
             vips: core.vips().iter().map(|vip| facts(vip.id())).collect(),
-            problems: problems.map(|problem| problem.describe(&node.identity.name)).collect(),
+            problems: problems
+                .map(|problem| problem.describe(&node.identity.name))
+                .collect(),
             forwarding: services.forwarding.status(),
             fence_missing: guard.fence_missing.clone(),
             secret_ids: guard.keyring.ids(),
@@ -134,31 +141,61 @@ impl Reporter {
 
     pub(crate) fn report_reload(&mut self, outcome: &ReloadResult, by: &str) {
         self.metrics.reloaded(outcome.is_ok());
-        self.incidents.reload_error =
-            outcome.as_ref().err().map(|refused| refused.first_message().to_owned());
+        self.incidents.reload_error = outcome
+            .as_ref()
+            .err()
+            .map(|refused| refused.first_message().to_owned());
         match outcome {
             Ok(reloaded) => {
-                let changed =
-                    if reloaded.changed.is_empty() { "nothing".into() } else { reloaded.changed.join(", ") };
-                Event::ConfigReloaded { config: &reloaded.config, changed: &changed, by }.emit();
+                let changed = if reloaded.changed.is_empty() {
+                    "nothing".into()
+                } else {
+                    reloaded.changed.join(", ")
+                };
+                Event::ConfigReloaded {
+                    config: &reloaded.config,
+                    changed: &changed,
+                    by,
+                }
+                .emit();
             }
-            Err(refused) => Event::ConfigReloadFailed { error: refused.first_message(), by }.emit(),
+            Err(refused) => Event::ConfigReloadFailed {
+                error: refused.first_message(),
+                by,
+            }
+            .emit(),
         }
     }
 
     /// `failed` counts the IPv4 and the IPv6 addresses that could not be announced.
     pub(crate) fn count_announcement(&self, vip: &Vip, failed: [u32; 2]) {
         let addresses = &vip.addresses;
-        let ipv6 = addresses.iter().filter(|address| address.ip.is_ipv6()).count();
-        for (kind, all, failed) in [("garp", addresses.len() - ipv6, failed[0]), ("na", ipv6, failed[1])] {
+        let ipv6 = addresses
+            .iter()
+            .filter(|address| address.ip.is_ipv6())
+            .count();
+        for (kind, all, failed) in [
+            ("garp", addresses.len() - ipv6, failed[0]),
+            ("na", ipv6, failed[1]),
+        ] {
             let (name, counters) = (&vip.name, &self.metrics.counters);
-            counters.vip_announcements.with([name, kind]).inc_by((all as u64).saturating_sub(failed.into()));
-            counters.vip_announcement_errors.with([name]).inc_by(failed.into());
+            counters
+                .vip_announcements
+                .with([name, kind])
+                .inc_by((all as u64).saturating_sub(failed.into()));
+            counters
+                .vip_announcement_errors
+                .with([name])
+                .inc_by(failed.into());
         }
     }
 
     pub(crate) fn count_messages(&self, channel: seal::Channel, direction: &str, count: u64) {
-        self.metrics.counters.peer_messages.with([metric_label(channel), direction]).inc_by(count);
+        self.metrics
+            .counters
+            .peer_messages
+            .with([metric_label(channel), direction])
+            .inc_by(count);
     }
 
     pub(crate) fn report_rejected(
@@ -168,20 +205,33 @@ impl Reporter {
         from: Option<SocketAddr>,
     ) {
         let labels = [metric_label(channel), reason.as_str()];
-        self.metrics.counters.peer_messages_rejected.with(labels).inc();
-        // These are normal: the first datagram of a new peer is unproven, and a reboot or reordered packets look like a replay.
+        self.metrics
+            .counters
+            .peer_messages_rejected
+            .with(labels)
+            .inc();
+        // These are normal: the first datagram of a new peer is unproven, and a reboot or reordered
+        // packets look like a replay.
         if matches!(reason, seal::Reject::Unproven | seal::Reject::Replayed) {
             return;
         }
         let (channel, reason) = (channel.as_str(), reason.as_str());
         if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
             let from = from.map(|from| from.ip().to_string());
-            Event::PeerRefused { channel, reason, from: from.as_deref(), more }.emit();
+            Event::PeerRefused {
+                channel,
+                reason,
+                from: from.as_deref(),
+                more,
+            }
+            .emit();
         }
     }
 
     pub(crate) fn report_verdict(&mut self, id: BackendId, change: VerdictChange, core: &Core) {
-        let Some((service, backend)) = core.backend(id) else { return };
+        let Some((service, backend)) = core.backend(id) else {
+            return;
+        };
         if (change.from, change.to) == (Verdict::Down, Verdict::Up) {
             self.incidents.record_rise(service.id(), clock::now());
         }
@@ -191,31 +241,60 @@ impl Reporter {
         };
         let failure = self.incidents.backend_failure(backend);
         let (service, backend) = (service.name(), backend.name());
-        self.metrics.backend(id).into_iter().for_each(|counters| counters.count_transition(change.to));
+        self.metrics
+            .backend(id)
+            .into_iter()
+            .for_each(|counters| counters.count_transition(change.to));
         let from = change.from.as_str();
         match change.to {
-            Verdict::Up => Event::BackendUp { service, backend, from }.emit(),
+            Verdict::Up => Event::BackendUp {
+                service,
+                backend,
+                from,
+            }
+            .emit(),
             Verdict::Down => {
                 let reason = failure.map(ToString::to_string);
-                Event::BackendDown { service, backend, from, reason: reason.as_deref() }.emit();
+                Event::BackendDown {
+                    service,
+                    backend,
+                    from,
+                    reason: reason.as_deref(),
+                }
+                .emit();
             }
-            Verdict::Unknown => Event::BackendUnknown { service, backend, from }.emit(),
+            Verdict::Unknown => Event::BackendUnknown {
+                service,
+                backend,
+                from,
+            }
+            .emit(),
         }
     }
 
-    /// Measures how long an override of another node took to arrive. A starting node receives old ones.
+    /// Measures how long an override of another node took to arrive. A starting node receives old
+    /// ones.
     pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
         if entry.stamp.writer != member_id(&node.identity.name) && core.is_ready() {
             let age = wall_clock().saturating_sub(entry.stamp.milliseconds);
-            self.metrics.counters.gossip_convergence.with([]).observe(age as f64 / 1000.0);
+            self.metrics
+                .counters
+                .gossip_convergence
+                .with([])
+                .observe(age as f64 / 1000.0);
         }
     }
 
     pub(crate) fn report_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
-        let Some((vip, state)) = core.vip(id).map(|vip| (vip.name(), vip.state())) else { return };
+        let Some((vip, state)) = core.vip(id).map(|vip| (vip.name(), vip.state())) else {
+            return;
+        };
         let (source, by) = match by {
-            // A reload has removed the VIP from that member's configuration, and its guard is about to remove the address.
-            Claimant::Address(mac) if state != VipState::Active && self.incidents.was_member_mac(mac) => {
+            // A reload has removed the VIP from that member's configuration, and its guard is about
+            // to remove the address.
+            Claimant::Address(mac)
+                if state != VipState::Active && self.incidents.was_member_mac(mac) =>
+            {
                 return;
             }
             Claimant::Address(mac) => {
@@ -226,12 +305,27 @@ impl Reporter {
             }
             Claimant::Member(id) => {
                 let member = core.members().get(id);
-                ("advertisement", member.map(|member| member.name().to_owned()).unwrap_or_default())
+                (
+                    "advertisement",
+                    member
+                        .map(|member| member.name().to_owned())
+                        .unwrap_or_default(),
+                )
             }
         };
-        self.metrics.counters.vip_conflicts.with([vip, source]).inc();
+        self.metrics
+            .counters
+            .vip_conflicts
+            .with([vip, source])
+            .inc();
         if let Some(more) = self.throttle.admit(("conflict", source), clock::now()) {
-            Event::VipConflict { vip, source, by: &by, more }.emit();
+            Event::VipConflict {
+                vip,
+                source,
+                by: &by,
+                more,
+            }
+            .emit();
         }
     }
 
@@ -239,15 +333,30 @@ impl Reporter {
     pub(crate) fn handle_proxy_report(&mut self, report: ProxyReport, core: &Core) {
         match report {
             // That says nothing about the backend. The health checks notice if it lasts.
-            ProxyReport::ConnectFailed { reason: ConnectFailure::NoRoute, .. } => {}
-            ProxyReport::ConnectFailed { backend, reason: ConnectFailure::NoPort, .. } => {
-                let Some((service, backend)) = core.backend(backend) else { return };
+            ProxyReport::ConnectFailed {
+                reason: ConnectFailure::NoRoute,
+                ..
+            } => {}
+            ProxyReport::ConnectFailed {
+                backend,
+                reason: ConnectFailure::NoPort,
+                ..
+            } => {
+                let Some((service, backend)) = core.backend(backend) else {
+                    return;
+                };
                 if let Some(more) = self.throttle.admit(("no_port", ""), clock::now()) {
-                    Event::BackendNoLocalPort { service: service.name(), backend: backend.name(), more }
-                        .emit();
+                    Event::BackendNoLocalPort {
+                        service: service.name(),
+                        backend: backend.name(),
+                        more,
+                    }
+                    .emit();
                 }
             }
-            ProxyReport::ConnectFailed { backend, reason, .. } => {
+            ProxyReport::ConnectFailed {
+                backend, reason, ..
+            } => {
                 self.report_connect_failure(backend, reason.as_str(), core);
             }
             ProxyReport::ConnectOverdue { backend, .. } => {
@@ -260,45 +369,81 @@ impl Reporter {
                         && backend.verdict() == Verdict::Up
                         && !backend.last_checks_failed()
                 };
-                if core.service(service).is_some_and(|service| service.backends().iter().any(passes)) {
+                if core
+                    .service(service)
+                    .is_some_and(|service| service.backends().iter().any(passes))
+                {
                     self.incidents.record_turned_away(service, clock::now());
                 }
-                let Some(service) = core.service(service).map(Service::name) else { return };
+                let Some(service) = core.service(service).map(Service::name) else {
+                    return;
+                };
                 if let Some(more) = self.throttle.admit(("no_backend", ""), clock::now()) {
                     Event::ServiceNoBackend { service, more }.emit();
                 }
             }
-            ProxyReport::Full { service: id, main_source } => {
-                let Some(service) = core.service(id).map(Service::name) else { return };
+            ProxyReport::Full {
+                service: id,
+                main_source,
+            } => {
+                let Some(service) = core.service(id).map(Service::name) else {
+                    return;
+                };
                 if self.throttle.admit(("full", ""), clock::now()).is_some() {
                     let source = main_source.map(|source| source.to_string());
-                    Event::ServiceFull { service, source: source.as_deref() }.emit();
+                    Event::ServiceFull {
+                        service,
+                        source: source.as_deref(),
+                    }
+                    .emit();
                 }
                 self.incidents.record_main_source(id, main_source);
             }
             ProxyReport::SourceLimit { service, source } => {
-                let Some(service) = core.service(service).map(Service::name) else { return };
-                if self.throttle.admit(("source_limit", ""), clock::now()).is_some() {
-                    Event::ServiceSourceLimit { service, source: &source.to_string() }.emit();
+                let Some(service) = core.service(service).map(Service::name) else {
+                    return;
+                };
+                if self
+                    .throttle
+                    .admit(("source_limit", ""), clock::now())
+                    .is_some()
+                {
+                    Event::ServiceSourceLimit {
+                        service,
+                        source: &source.to_string(),
+                    }
+                    .emit();
                 }
             }
         }
     }
 
     fn report_connect_failure(&mut self, id: BackendId, reason: &'static str, core: &Core) {
-        let Some((service, backend)) = core.backend(id) else { return };
+        let Some((service, backend)) = core.backend(id) else {
+            return;
+        };
         // Ignore connections that began before the backend went into maintenance.
         if backend.admin() == AdminState::Maint {
             return;
         }
         if let Some(more) = self.throttle.admit(("connect", reason), clock::now()) {
             let (service, backend) = (service.name(), backend.name());
-            Event::BackendPassedOver { service, backend, reason, more }.emit();
+            Event::BackendPassedOver {
+                service,
+                backend,
+                reason,
+                more,
+            }
+            .emit();
         }
     }
 }
 
 /// The metrics count a guard's messages with those of its daemon.
 fn metric_label(channel: seal::Channel) -> &'static str {
-    if channel == seal::Channel::Guard { seal::Channel::Advertisement.as_str() } else { channel.as_str() }
+    if channel == seal::Channel::Guard {
+        seal::Channel::Advertisement.as_str()
+    } else {
+        channel.as_str()
+    }
 }

@@ -1,7 +1,8 @@
 //! The status with its problems, built on the background thread from the driver's latest snapshot.
 //!
-//! A request gets the whole status. Without requests only the problems are searched, because they also go to the log, to
-//! systemd and to the other nodes. That search leaves out the details of services and VIPs without a fault.
+//! A request gets the whole status. Without requests only the problems are searched, because they
+//! also go to the log, to systemd and to the other nodes. That search leaves out the details of
+//! services and VIPs without a fault.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -43,7 +44,11 @@ struct History {
 
 impl Observer {
     pub(crate) fn new(snapshots: Snapshots, proxy: Weak<Proxy>) -> Self {
-        Self { snapshots, proxy, history: Mutex::default() }
+        Self {
+            snapshots,
+            proxy,
+            history: Mutex::default(),
+        }
     }
 
     /// `None` only before the admin server accepts clients.
@@ -52,10 +57,14 @@ impl Observer {
     }
 
     fn counters(&self) -> Counters {
-        self.proxy.upgrade().map(|proxy| proxy.counters()).unwrap_or_default()
+        self.proxy
+            .upgrade()
+            .map(|proxy| proxy.counters())
+            .unwrap_or_default()
     }
 
-    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and details only where there is a fault.
+    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and details only where
+    /// there is a fault.
     pub(crate) fn status(&self, snapshot: &Snapshot, is_complete: bool) -> Status {
         let counters = self.counters();
         let (mut status, _) = self.observe(snapshot, &counters, is_complete);
@@ -74,24 +83,44 @@ impl Observer {
         is_complete: bool,
     ) -> (Status, Vec<ProblemText>) {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let (History { traffic, problems, knows_cluster }, now) = (&mut *history, snapshot.now);
+        let (
+            History {
+                traffic,
+                problems,
+                knows_cluster,
+            },
+            now,
+        ) = (&mut *history, snapshot.now);
         traffic.update(&snapshot.node.config, counters, now);
         let mut status = snapshot.status(is_complete, |configured, service| {
             problems::has_fault(snapshot, configured, service, traffic)
         });
-        for service in status.services.iter_mut().filter(|_| !traffic.full_backends.is_empty()) {
+        for service in status
+            .services
+            .iter_mut()
+            .filter(|_| !traffic.full_backends.is_empty())
+        {
             for backend in &mut service.backends {
-                backend.was_full =
-                    traffic.full_backends.contains_key(&backend_id(&service.name, &backend.name));
+                backend.was_full = traffic
+                    .full_backends
+                    .contains_key(&backend_id(&service.name, &backend.name));
             }
         }
         *knows_cluster |= problems::knows_cluster(&status, now.since(snapshot.started_at));
-        let own = problems.update(problems::find(snapshot, &status, traffic, counters, !*knows_cluster), now);
-        status.problems = merge(&status.node, own.clone(), snapshot.cluster.problems(&snapshot.core, now));
+        let own = problems.update(
+            problems::find(snapshot, &status, traffic, counters, !*knows_cluster),
+            now,
+        );
+        status.problems = merge(
+            &status.node,
+            own.clone(),
+            snapshot.cluster.problems(&snapshot.core, now),
+        );
         (status, own)
     }
 
-    /// Searches each new snapshot for problems, and logs them. `publish` gets the values for gossip.
+    /// Searches each new snapshot for problems, and logs them. `publish` gets the values for
+    /// gossip.
     pub(crate) async fn report(
         &self,
         summaries: watch::Sender<Status>,
@@ -121,13 +150,21 @@ impl Observer {
     }
 }
 
-/// Logs each problem that is not among those `before`, with its hint. Returns the kinds and subjects of all.
+/// Logs each problem that is not among those `before`, with its hint. Returns the kinds and
+/// subjects of all.
 fn log_new(
     problems: &[ProblemText],
     before: &BTreeSet<(ProblemKind, String)>,
 ) -> BTreeSet<(ProblemKind, String)> {
     let mut present = BTreeSet::new();
-    for ProblemText { kind, subject, message, hint, .. } in problems {
+    for ProblemText {
+        kind,
+        subject,
+        message,
+        hint,
+        ..
+    } in problems
+    {
         let key = (*kind, subject.clone());
         if kind.degrades() && *kind != ProblemKind::NodeStarting && !before.contains(&key) {
             tracing::warn!(problem = kind.as_str(), hint, "{message}");

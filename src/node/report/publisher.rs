@@ -10,7 +10,8 @@ use crate::report::snapshot::Snapshot;
 use chinthe_core::{Core, MemberState, Time};
 use chinthe_report::telemetry::{Event, Metrics};
 
-/// The latest snapshot is never older. So its age shows a control loop that hangs, and problems reach the log without a request.
+/// The latest snapshot is never older. So its age shows a control loop that hangs, and problems
+/// reach the log without a request.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The latest snapshot; `None` before the first one.
@@ -36,10 +37,12 @@ impl StatusPublisher {
     /// Records the members that an old daemon has reported already.
     pub(crate) fn restore_members(&mut self, core: &Core, now: Time) {
         let members = core.members().iter();
-        self.members.extend(members.map(|(_, member)| (member.name().to_owned(), member.state(now))));
+        self.members
+            .extend(members.map(|(_, member)| (member.name().to_owned(), member.state(now))));
     }
 
-    /// Makes a snapshot due: for a request of a client, or after an event that systemd and the other nodes should learn of soon.
+    /// Makes a snapshot due: for a request of a client, or after an event that systemd and the
+    /// other nodes should learn of soon.
     pub(crate) fn request(&mut self, answer: Option<oneshot::Sender<()>>) {
         self.requests.get_or_insert_default().extend(answer);
     }
@@ -84,19 +87,28 @@ impl StatusPublisher {
             self.requests.get_or_insert_default();
             let address = &member.address().to_string();
             let event = match (self.members.insert(name.to_owned(), state), state) {
-                (None, _) => Event::MemberJoined { member: name, address, state: state.as_str() },
+                (None, _) => Event::MemberJoined {
+                    member: name,
+                    address,
+                    state: state.as_str(),
+                },
                 // Only the end of a suspicion is reported.
                 (_, MemberState::Suspect)
                 | (Some(MemberState::Suspect | MemberState::Alive), MemberState::Alive) => {
                     continue;
                 }
-                (Some(from), MemberState::Alive) => {
-                    Event::MemberReturned { member: name, from: from.as_str() }
-                }
+                (Some(from), MemberState::Alive) => Event::MemberReturned {
+                    member: name,
+                    from: from.as_str(),
+                },
                 (_, MemberState::Dead) => Event::MemberDead { member: name },
                 (_, MemberState::Left) => Event::MemberLeft { member: name },
             };
-            metrics.counters.member_transitions.with([state.as_str()]).inc();
+            metrics
+                .counters
+                .member_transitions
+                .with([state.as_str()])
+                .inc();
             event.emit();
         }
     }

@@ -15,13 +15,13 @@ use crate::services::paths;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
-    AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
-    Service, Time, Tracked, Verdict, VipInstance,
+    AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget,
+    OverrideValue, Service, Time, Tracked, Verdict, VipInstance,
 };
 use chinthe_health::HealthCheckFailure;
 use chinthe_proxy::{
-    BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters, Ending,
-    FIRST_BYTE_BOUNDS, Histogram, Rejection, ServiceCounters,
+    BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
+    Ending, FIRST_BYTE_BOUNDS, Histogram, Rejection, ServiceCounters,
 };
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
 use chinthe_report::status::{
@@ -30,7 +30,8 @@ use chinthe_report::status::{
 use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
 use chinthe_wire::{backend_id, member_id, service_id, vip_id};
 
-/// What the driver publishes. It shares the configuration and the backends with the driver, so the copy takes little time.
+/// What the driver publishes. It shares the configuration and the backends with the driver, so the
+/// copy takes little time.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     pub(crate) core: Core,
@@ -67,8 +68,9 @@ pub(crate) struct VipFacts {
 }
 
 impl Snapshot {
-    /// The status without problems and traffic. Unless it `is_complete`, it has only the details that a problem can need: the backends of
-    /// the services that `has_fault` selects, and the candidates of VIPs without a holder or with a delayed failback.
+    /// The status without problems and traffic. Unless it `is_complete`, it has only the details
+    /// that a problem can need: the backends of the services that `has_fault` selects, and the
+    /// candidates of VIPs without a holder or with a delayed failback.
     pub(crate) fn status(
         &self,
         is_complete: bool,
@@ -81,23 +83,31 @@ impl Snapshot {
             }
         }
         status.nodes_up = self.nodes_up(&status, self.cluster.scrape_targets(&self.node).keys());
-        status.services = self.services(|configured, service| is_complete || has_fault(configured, service));
+        status.services =
+            self.services(|configured, service| is_complete || has_fault(configured, service));
         status
     }
 
-    /// The nodes that should run. `targets` has those that the core has forgotten since their death.
+    /// The nodes that should run. `targets` has those that the core has forgotten since their
+    /// death.
     fn nodes_up<'a>(
         &self,
         status: &'a Status,
         targets: impl Iterator<Item = &'a String>,
     ) -> BTreeMap<String, bool> {
         let edits = &self.cluster.expected_nodes.edits;
-        let missing = status.missing_nodes.iter().filter(|peer| !edits.is_added(peer));
+        let missing = status
+            .missing_nodes
+            .iter()
+            .filter(|peer| !edits.is_added(peer));
         let mut nodes: BTreeMap<_, _> = targets.map(|name| (name.clone(), false)).collect();
         // A seed has no node's name, so it may be one of the targets.
-        let has_dead_target = nodes.keys().any(|name| status.members.iter().all(|known| known.name != *name));
-        let missing = missing
-            .filter(|peer| !has_dead_target || self.node.config.cluster.nodes.contains_key(&peer.name));
+        let has_dead_target = nodes
+            .keys()
+            .any(|name| status.members.iter().all(|known| known.name != *name));
+        let missing = missing.filter(|peer| {
+            !has_dead_target || self.node.config.cluster.nodes.contains_key(&peer.name)
+        });
         nodes.extend(missing.map(|peer| (peer.name.clone(), false)));
         for member in &status.members {
             if member.state == MemberState::Left || status.removed_members.contains(&member.name) {
@@ -110,16 +120,33 @@ impl Snapshot {
     }
 
     fn status_of_node(&self, overrides: &OverrideList) -> Status {
-        let (Self { core, node: Node { config, identity, .. }, .. }, now) = (self, self.now);
+        let (
+            Self {
+                core,
+                node: Node {
+                    config, identity, ..
+                },
+                ..
+            },
+            now,
+        ) = (self, self.now);
         let cluster = &config.cluster;
         let edits = &self.cluster.expected_nodes.edits;
-        let removed = core.members().iter().filter(|(_, member)| edits.is_removed(member.address()));
+        let removed = core
+            .members()
+            .iter()
+            .filter(|(_, member)| edits.is_removed(member.address()));
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
         Status {
             cluster: cluster.name.clone(),
             node: identity.name.clone(),
             ready: core.is_ready(),
-            quorum: if cluster.majority_of.is_some() { "majority" } else { "none" }.into(),
+            quorum: if cluster.majority_of.is_some() {
+                "majority"
+            } else {
+                "none"
+            }
+            .into(),
             majority: self.majority(),
             members: self.members(),
             vips: config
@@ -129,7 +156,11 @@ impl Snapshot {
                 .zip(&self.vips)
                 .map(|((vip, election), facts)| self.vip(vip, election, facts))
                 .collect(),
-            checks: config.checks.iter().filter_map(|check| self.check(check)).collect(),
+            checks: config
+                .checks
+                .iter()
+                .filter_map(|check| self.check(check))
+                .collect(),
             overrides: overrides
                 .entries
                 .iter()
@@ -139,25 +170,40 @@ impl Snapshot {
             forwarding: self.forwarding.clone(),
             taken_at: now,
             conditions: vec![
-                ("listeners".into(), core.services().iter().all(Service::is_listening)),
-                ("health checks".into(), core.services().iter().all(Service::is_round_complete)),
+                (
+                    "listeners".into(),
+                    core.services().iter().all(Service::is_listening),
+                ),
+                (
+                    "health checks".into(),
+                    core.services().iter().all(Service::is_round_complete),
+                ),
                 ("cluster state".into(), core.is_ready()),
             ],
             expected_members: cluster.majority_of.map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
-            removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
+            removed_members: removed
+                .map(|(_, member)| member.name().to_owned())
+                .collect(),
             // The age and the counters are known only when a request arrives.
             ..Status::default()
         }
     }
 
-    /// Whether an override differs from the default, and applies to something in the configuration. A later one for one
-    /// service can replace one for all services, and the other way round.
+    /// Whether an override differs from the default, and applies to something in the configuration.
+    /// A later one for one service can replace one for all services, and the other way round.
     fn has_effect(&self, entry: &OverrideEntry) -> bool {
         let applies_in = |service: &config::Service, backend: &str| {
-            let (state, weight) = self.core.overrides().backend(&service.name, backend, self.now);
+            let (state, weight) = self
+                .core
+                .overrides()
+                .backend(&service.name, backend, self.now);
             service.backends.iter().any(|known| known.name == backend)
-                && [OverrideSetting::State(state), OverrideSetting::Weight(weight)].contains(&entry.setting)
+                && [
+                    OverrideSetting::State(state),
+                    OverrideSetting::Weight(weight),
+                ]
+                .contains(&entry.setting)
         };
         let mut services = self.node.config.services.iter();
         match (&entry.setting, &entry.target) {
@@ -170,17 +216,41 @@ impl Snapshot {
             (_, OverrideTarget::Backend { service, backend }) => {
                 services.any(|known| known.name == *service && applies_in(known, backend))
             }
-            (_, OverrideTarget::Everywhere { backend }) => services.any(|known| applies_in(known, backend)),
-            (_, OverrideTarget::Vip { vip }) => {
-                self.node.config.vips.iter().any(|known| known.elected_as() == vip)
+            (_, OverrideTarget::Everywhere { backend }) => {
+                services.any(|known| applies_in(known, backend))
             }
+            (_, OverrideTarget::Vip { vip }) => self
+                .node
+                .config
+                .vips
+                .iter()
+                .any(|known| known.elected_as() == vip),
             (_, OverrideTarget::Node { .. }) => true,
         }
     }
 
     fn explainer(&self) -> Explainer<'_> {
-        let (Self { core, node: Node { config, identity, digest }, .. }, now) = (self, self.now);
-        Explainer { core, config, identity, digest, check_results: &self.cluster.others.check_results, now }
+        let (
+            Self {
+                core,
+                node:
+                    Node {
+                        config,
+                        identity,
+                        digest,
+                    },
+                ..
+            },
+            now,
+        ) = (self, self.now);
+        Explainer {
+            core,
+            config,
+            identity,
+            digest,
+            check_results: &self.cluster.others.check_results,
+            now,
+        }
     }
 
     fn majority(&self) -> Option<status::Majority> {
@@ -208,17 +278,27 @@ impl Snapshot {
             last_seen: None,
         }];
         let wall_clock = Timestamp::now();
-        members.extend(core.members().iter().map(|(_, member)| status::Member {
-            name: member.name().into(),
-            address: member.address().to_string(),
-            state: member.state(now),
-            version: member.advertisement().version.clone(),
-            config: config::hex(&member.advertisement().config),
-            own: false,
-            witness: self.explainer().is_witness(member.name()),
-            admin: Some(core.overrides().node(member.name(), now)),
-            secret_ids: self.cluster.others.secret_ids.get(member.name()).cloned().unwrap_or_default(),
-            last_seen: wall_clock.checked_sub(now.since(member.last_seen_at())).ok(),
+        members.extend(core.members().iter().map(|(_, member)| {
+            status::Member {
+                name: member.name().into(),
+                address: member.address().to_string(),
+                state: member.state(now),
+                version: member.advertisement().version.clone(),
+                config: config::hex(&member.advertisement().config),
+                own: false,
+                witness: self.explainer().is_witness(member.name()),
+                admin: Some(core.overrides().node(member.name(), now)),
+                secret_ids: self
+                    .cluster
+                    .others
+                    .secret_ids
+                    .get(member.name())
+                    .cloned()
+                    .unwrap_or_default(),
+                last_seen: wall_clock
+                    .checked_sub(now.since(member.last_seen_at()))
+                    .ok(),
+            }
         }));
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
@@ -226,8 +306,16 @@ impl Snapshot {
 
     fn check(&self, check: &config::Check) -> Option<status::Check> {
         let health = self.core.checks().get(&check.id)?.verdict();
-        let failure = self.incidents.check_failures.get(&check.id).filter(|_| health == Verdict::Down);
-        Some(status::Check { name: check.name.clone(), health, reason: failure.map(ToString::to_string) })
+        let failure = self
+            .incidents
+            .check_failures
+            .get(&check.id)
+            .filter(|_| health == Verdict::Down);
+        Some(status::Check {
+            name: check.name.clone(),
+            health,
+            reason: failure.map(ToString::to_string),
+        })
     }
 
     fn vip(&self, vip: &config::Vip, election: &VipInstance, facts: &VipFacts) -> status::Vip {
@@ -237,10 +325,17 @@ impl Snapshot {
             None => address.ip.to_string(),
         };
         let grants = core.quorum().map(|quorum| {
-            let granted_by: BTreeSet<String> =
-                quorum.granted_by(election.id(), now).map(|id| self.member_name(id)).collect();
-            let promised_to = quorum.promised_to(election.id(), now).map(|id| self.member_name(id));
-            status::Grants { granted_by: granted_by.into_iter().collect(), promised_to }
+            let granted_by: BTreeSet<String> = quorum
+                .granted_by(election.id(), now)
+                .map(|id| self.member_name(id))
+                .collect();
+            let promised_to = quorum
+                .promised_to(election.id(), now)
+                .map(|id| self.member_name(id));
+            status::Grants {
+                granted_by: granted_by.into_iter().collect(),
+                promised_to,
+            }
         });
         let damped = core.members().iter().filter_map(|(id, member)| {
             let until = election.damping().delayed_until(id, now)?;
@@ -248,8 +343,8 @@ impl Snapshot {
         });
         let holder = core.holder(election.id(), now);
         // Each node derives the same trace from the term.
-        let trace =
-            holder.map(|_| FailoverTrace::of(&self.node.config.cluster.name, &vip.name, election.term()));
+        let trace = holder
+            .map(|_| FailoverTrace::of(&self.node.config.cluster.name, &vip.name, election.term()));
         let serving = election.serving_nodes();
         let percent = (100.0 / serving.len() as f64).round() as u8;
         let own_path_checks = paths::results(core, vip.id)
@@ -258,7 +353,11 @@ impl Snapshot {
         status::Vip {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
-            interface: vip.interface.on(&identity.name).cloned().unwrap_or_default(),
+            interface: vip
+                .interface
+                .on(&identity.name)
+                .cloned()
+                .unwrap_or_default(),
             leader: vip.leader.clone(),
             state: election.state(),
             holder: holder.map(|id| self.member_name(id)),
@@ -266,7 +365,11 @@ impl Snapshot {
             effective_priority: election.candidacy().effective_priority,
             term: election.term(),
             since: facts.since,
-            fence: if self.fence_missing.is_none() { Fence::On } else { Fence::Off },
+            fence: if self.fence_missing.is_none() {
+                Fence::On
+            } else {
+                Fence::Off
+            },
             fence_missing: self.fence_missing.clone(),
             grants,
             damped: damped.collect(),
@@ -275,7 +378,10 @@ impl Snapshot {
             own_path_checks: own_path_checks.collect(),
             candidates: Vec::new(),
             draining_connections: election.draining_connections(),
-            shares: serving.iter().map(|id| (self.member_name(*id), percent)).collect(),
+            shares: serving
+                .iter()
+                .map(|id| (self.member_name(*id), percent))
+                .collect(),
             address_present: facts.is_present,
             tracks: self.tracks(vip),
         }
@@ -286,38 +392,63 @@ impl Snapshot {
         let (core, identity, now) = (&self.core, &self.node.identity, self.now);
         let leader = vip_id(vip.elected_as());
         let others = core.members().alive_or_suspect(now);
-        let others = others.filter_map(|(_, member)| Some((member.name(), member.advertised(leader)?.path)));
-        let own = core.advertised(leader, now).map(|own| (identity.name.as_str(), own.path));
-        let results = others.chain(own).filter(|(_, verdict)| *verdict != Verdict::Unknown);
-        results.map(|(name, verdict)| (name.to_owned(), verdict)).collect()
+        let others =
+            others.filter_map(|(_, member)| Some((member.name(), member.advertised(leader)?.path)));
+        let own = core
+            .advertised(leader, now)
+            .map(|own| (identity.name.as_str(), own.path));
+        let results = others
+            .chain(own)
+            .filter(|(_, verdict)| *verdict != Verdict::Unknown);
+        results
+            .map(|(name, verdict)| (name.to_owned(), verdict))
+            .collect()
     }
 
     fn tracks(&self, vip: &config::Vip) -> Vec<status::Track> {
-        let tracks = vip.track.iter().zip(self.core.contributions(vip.id)).map(|(track, contribution)| {
-            let kind = match track.what {
-                Tracked::Service(_) => "service",
-                Tracked::Check(_) => "check",
-            };
-            let weight = match contribution {
-                Contribution::Points(points) => points,
-                // Without a weight, a failure excludes the node from the election, as in keepalived.
-                Contribution::Ineligible => 0,
-            };
-            status::Track { kind, name: track.name.clone(), weight }
-        });
+        let tracks =
+            vip.track
+                .iter()
+                .zip(self.core.contributions(vip.id))
+                .map(|(track, contribution)| {
+                    let kind = match track.what {
+                        Tracked::Service(_) => "service",
+                        Tracked::Check(_) => "check",
+                    };
+                    let weight = match contribution {
+                        Contribution::Points(points) => points,
+                        // Without a weight, a failure excludes the node from the election, as in
+                        // keepalived.
+                        Contribution::Ineligible => 0,
+                    };
+                    status::Track {
+                        kind,
+                        name: track.name.clone(),
+                        weight,
+                    }
+                });
         tracks.collect()
     }
 
-    fn services(&self, has_details: impl Fn(&config::Service, &Service) -> bool) -> Vec<status::Service> {
+    fn services(
+        &self,
+        has_details: impl Fn(&config::Service, &Service) -> bool,
+    ) -> Vec<status::Service> {
         let others = self.cluster.connections(&self.core, self.now);
         let enabled = self.node.config.services.iter().zip(self.core.services());
-        let enabled = enabled
-            .map(|(service, health)| self.service(service, health, &others, has_details(service, health)));
-        let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
-            name: name.clone(),
-            enabled: false,
-            ..status::Service::default()
+        let enabled = enabled.map(|(service, health)| {
+            self.service(service, health, &others, has_details(service, health))
         });
+        let disabled = self
+            .node
+            .config
+            .disabled_services
+            .iter()
+            .map(|name| status::Service {
+                name: name.clone(),
+                enabled: false,
+                ..status::Service::default()
+            });
         enabled.chain(disabled).collect()
     }
 
@@ -330,41 +461,61 @@ impl Snapshot {
     ) -> status::Service {
         let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
         // Ignore the views of members that are gone.
-        let present = self.core.members().alive_or_suspect(self.now).map(|(id, member)| (id, member.name()));
+        let present = self
+            .core
+            .members()
+            .alive_or_suspect(self.now)
+            .map(|(id, member)| (id, member.name()));
         let own = &*self.node.identity.name;
         let names: BTreeMap<_, _> = present.chain([(member_id(own), own)]).collect();
         let shown = if has_details { health.backends() } else { &[] };
-        let backends = service.backends.iter().zip(shown).map(|(configured, health)| {
-            let views = health.views().filter_members(|id| names.contains_key(&id));
-            let is_down = health.verdict() == Verdict::Down;
-            let failure = self.incidents.backend_failure(health).filter(|_| is_down);
-            status::Backend {
-                name: configured.name.clone(),
-                address: configured.address.to_string(),
-                endpoints: self.endpoints(health),
-                lookup_failure: self.incidents.lookup_failures.get(&health.id()).cloned(),
-                health: health.verdict(),
-                reason: match health.verdict() {
-                    Verdict::Down => failure.map(ToString::to_string),
-                    Verdict::Up if health.is_drained_by_agent() => {
-                        let source = if configured.check.agent.is_some() { "agent" } else { "health check" };
-                        Some(format!("drained by its {source}"))
-                    }
-                    Verdict::Up | Verdict::Unknown => None,
-                },
-                down_since: self.incidents.down_since.get(&health.id()).copied().filter(|_| is_down),
-                has_other_role: configured.check.tests_role
-                    && failure.is_some_and(HealthCheckFailure::is_reply),
-                admin: health.admin(),
-                agreed: views.agreed(),
-                views: views.iter().map(|(id, verdict)| (names[&id].to_owned(), verdict)).collect(),
-                weight: health.weight().unwrap_or(configured.weight),
-                usable: health.is_usable(),
-                has_failed_check: health.last_checks_failed(),
-                connections_elsewhere: elsewhere(configured.id.0).0,
-                ..status::Backend::default()
-            }
-        });
+        let backends = service
+            .backends
+            .iter()
+            .zip(shown)
+            .map(|(configured, health)| {
+                let views = health.views().filter_members(|id| names.contains_key(&id));
+                let is_down = health.verdict() == Verdict::Down;
+                let failure = self.incidents.backend_failure(health).filter(|_| is_down);
+                status::Backend {
+                    name: configured.name.clone(),
+                    address: configured.address.to_string(),
+                    endpoints: self.endpoints(health),
+                    lookup_failure: self.incidents.lookup_failures.get(&health.id()).cloned(),
+                    health: health.verdict(),
+                    reason: match health.verdict() {
+                        Verdict::Down => failure.map(ToString::to_string),
+                        Verdict::Up if health.is_drained_by_agent() => {
+                            let source = if configured.check.agent.is_some() {
+                                "agent"
+                            } else {
+                                "health check"
+                            };
+                            Some(format!("drained by its {source}"))
+                        }
+                        Verdict::Up | Verdict::Unknown => None,
+                    },
+                    down_since: self
+                        .incidents
+                        .down_since
+                        .get(&health.id())
+                        .copied()
+                        .filter(|_| is_down),
+                    has_other_role: configured.check.tests_role
+                        && failure.is_some_and(HealthCheckFailure::is_reply),
+                    admin: health.admin(),
+                    agreed: views.agreed(),
+                    views: views
+                        .iter()
+                        .map(|(id, verdict)| (names[&id].to_owned(), verdict))
+                        .collect(),
+                    weight: health.weight().unwrap_or(configured.weight),
+                    usable: health.is_usable(),
+                    has_failed_check: health.last_checks_failed(),
+                    connections_elsewhere: elsewhere(configured.id.0).0,
+                    ..status::Backend::default()
+                }
+            });
         status::Service {
             name: service.name.clone(),
             enabled: true,
@@ -386,12 +537,17 @@ impl Snapshot {
         let targets = backend.targets();
         let endpoints = backend.endpoints().iter().filter_map(|endpoint| {
             let address = endpoint.address()?;
-            let part = targets.iter().find(|(target, _)| *target == address).map_or(0.0, |(_, part)| *part);
+            let part = targets
+                .iter()
+                .find(|(target, _)| *target == address)
+                .map_or(0.0, |(_, part)| *part);
             let failure = self.incidents.endpoint_failure(backend, endpoint);
             Some(status::Endpoint {
                 address: address.to_string(),
                 health: endpoint.verdict(),
-                reason: failure.filter(|_| endpoint.verdict() == Verdict::Down).map(ToString::to_string),
+                reason: failure
+                    .filter(|_| endpoint.verdict() == Verdict::Down)
+                    .map(ToString::to_string),
                 percent: (part * 100.0).round() as u8,
             })
         });
@@ -419,16 +575,25 @@ pub(super) fn add_traffic(status: &mut Status, counters: &Counters) {
         service.connections_active = counted.active;
         service.traffic = ServiceTraffic {
             waiting: counted.waiting,
-            rejected: Rejection::VARIANTS.iter().map(Into::into).zip(counted.rejected).collect(),
+            rejected: Rejection::VARIANTS
+                .iter()
+                .map(Into::into)
+                .zip(counted.rejected)
+                .collect(),
             bytes_in: counted.bytes.received,
             bytes_out: counted.bytes.sent,
             connect_retries: counted.retries,
             connect_durations: durations(&CONNECT_DURATION_BOUNDS, &counted.connect_duration),
-            connection_durations: durations(&CONNECTION_DURATION_BOUNDS, &counted.connection_duration),
+            connection_durations: durations(
+                &CONNECTION_DURATION_BOUNDS,
+                &counted.connection_duration,
+            ),
             first_bytes: durations(&FIRST_BYTE_BOUNDS, &counted.first_byte),
         };
         for backend in &mut service.backends {
-            let counted = counters.backends.get(&backend_id(&service.name, &backend.name));
+            let counted = counters
+                .backends
+                .get(&backend_id(&service.name, &backend.name));
             backend.connections_total = counted.map(|counted| counted.connections);
             let counted = counted.unwrap_or(&no_backend);
             backend.connections_active = counted.active;
@@ -438,7 +603,9 @@ pub(super) fn add_traffic(status: &mut Status, counters: &Counters) {
 }
 
 pub(super) fn backend_traffic(counted: &BackendCounters) -> BackendTraffic {
-    let ends = Ending::VARIANTS.iter().map(|ending| <&str>::from(ending).to_owned());
+    let ends = Ending::VARIANTS
+        .iter()
+        .map(|ending| <&str>::from(ending).to_owned());
     BackendTraffic {
         connect_failures: ConnectFailure::VARIANTS
             .iter()
@@ -456,14 +623,24 @@ pub(super) fn backend_traffic(counted: &BackendCounters) -> BackendTraffic {
 fn durations(bounds: &'static [Duration], histogram: &Histogram) -> Durations {
     let mut buckets = histogram.buckets.clone();
     buckets.resize(bounds.len() + 1, 0);
-    Durations { bounds, buckets, sum: histogram.sum }
+    Durations {
+        bounds,
+        buckets,
+        sum: histogram.sum,
+    }
 }
 
 /// The document of `/api/v1/administration`: every operator override that has not expired.
 pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> OverrideList {
-    let timestamp = |ms: u64| i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    let in_force =
-        core.overrides().iter().filter(|(_, entry)| entry.expires_at.is_none_or(|ends| now < ends));
+    let timestamp = |ms: u64| {
+        i64::try_from(ms)
+            .ok()
+            .and_then(|ms| Timestamp::from_millisecond(ms).ok())
+    };
+    let in_force = core
+        .overrides()
+        .iter()
+        .filter(|(_, entry)| entry.expires_at.is_none_or(|ends| now < ends));
     let entries = in_force.map(|(target, entry)| OverrideEntry {
         target: target.clone(),
         setting: match entry.value {
@@ -475,10 +652,14 @@ pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> Override
         },
         // Another node's clock can be so wrong that the time is out of range.
         since: timestamp(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
-        expires: entry.expires_unix_ms.map(|ms| timestamp(ms).unwrap_or(Timestamp::MAX)),
+        expires: entry
+            .expires_unix_ms
+            .map(|ms| timestamp(ms).unwrap_or(Timestamp::MAX)),
         by: member_name(core, identity, entry.stamp.writer),
     });
-    OverrideList { entries: entries.collect() }
+    OverrideList {
+        entries: entries.collect(),
+    }
 }
 
 fn shown_override(entry: &OverrideEntry) -> status::Override {
@@ -504,5 +685,8 @@ pub(crate) fn member_name(core: &Core, identity: &Identity, id: MemberId) -> Str
     if id == member_id(&identity.name) {
         return identity.name.clone();
     }
-    core.members().get(id).map_or_else(|| format!("{:016x}", id.0), |member| member.name().to_owned())
+    core.members().get(id).map_or_else(
+        || format!("{:016x}", id.0),
+        |member| member.name().to_owned(),
+    )
 }

@@ -1,7 +1,9 @@
-//! Reports to systemd: the end of the start, the status line, and the signs of life for its watchdog. See `sd_notify(3)`.
+//! Reports to systemd: the end of the start, the status line, and the signs of life for its
+//! watchdog. See `sd_notify(3)`.
 //!
-//! A thread sends them, because the socket blocks while systemd is busy. It sends only after a tick of the control loop, so
-//! the watchdog expires when that loop hangs. After an upgrade or a crash, the control loop of the next daemon continues.
+//! A thread sends them, because the socket blocks while systemd is busy. It sends only after a tick
+//! of the control loop, so the watchdog expires when that loop hangs. After an upgrade or a crash,
+//! the control loop of the next daemon continues.
 
 use std::env;
 use std::io;
@@ -37,7 +39,11 @@ impl Systemd {
                 .spawn(move || report(&receiver, &summaries))?;
             ticks = Some(sender);
         }
-        Ok(Self { ticks, tick_at: Time::ZERO, was_stopping: false })
+        Ok(Self {
+            ticks,
+            tick_at: Time::ZERO,
+            was_stopping: false,
+        })
     }
 
     /// Shows that the control loop runs. Never blocks.
@@ -54,19 +60,31 @@ impl Systemd {
 
 fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Status>) {
     // `sd_notify::watchdog_enabled` answers only in the main process, which is the launcher.
-    let watchdog =
-        env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
+    let watchdog = env::var("WATCHDOG_USEC")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .map(Duration::from_micros);
     let silence = watchdog.map_or(LONGEST_SILENCE, |limit| LONGEST_SILENCE.min(limit / 4));
     let (mut sent_line, mut sent_at, mut has_failed) = (String::new(), Instant::now(), false);
     for is_stopping in ticks {
         let status = summaries.borrow();
         let (line, fields): (String, &[NotifyState<'_>]) = if is_stopping {
             // The last steps of a stop run without the control loop. `TimeoutStopSec` limits them.
-            ("stopping".into(), &[NotifyState::Stopping, NotifyState::WatchdogUsec(0), NotifyState::Watchdog])
+            (
+                "stopping".into(),
+                &[
+                    NotifyState::Stopping,
+                    NotifyState::WatchdogUsec(0),
+                    NotifyState::Watchdog,
+                ],
+            )
         } else if status.node.is_empty() || status.is_starting() {
             ("starting".into(), &[NotifyState::Watchdog])
         } else {
-            (text::role(&status), &[NotifyState::Ready, NotifyState::Watchdog])
+            (
+                text::role(&status),
+                &[NotifyState::Ready, NotifyState::Watchdog],
+            )
         };
         drop(status);
         if line == sent_line && sent_at.elapsed() < silence {

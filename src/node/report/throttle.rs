@@ -1,4 +1,5 @@
-//! A limit for log lines that other nodes or clients can cause: one line of each kind in ten seconds.
+//! A limit for log lines that other nodes or clients can cause: one line of each kind in ten
+//! seconds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +18,18 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    /// `Some` if a line may be written now: how many of its kind were suppressed since the last one.
+    /// `Some` if a line may be written now: how many of its kind were suppressed since the last
+    /// one.
     pub(crate) fn admit(&mut self, kind: Kind, now: Time) -> Option<u64> {
         match self.last.get_mut(&kind) {
             Some((written_at, suppressed)) if now.since(*written_at) < INTERVAL => {
                 *suppressed += 1;
                 None
             }
-            _ => self.last.insert(kind, (now, 0)).map_or(Some(0), |(_, suppressed)| Some(suppressed)),
+            _ => self
+                .last
+                .insert(kind, (now, 0))
+                .map_or(Some(0), |(_, suppressed)| Some(suppressed)),
         }
     }
 }

@@ -9,7 +9,8 @@ use chinthe_config::Config;
 use chinthe_core::{BackendId, Time};
 use chinthe_proxy::Counters;
 
-/// The time over which connections are compared. The problem's delay is longer, so one burst of failures is not reported.
+/// The time over which connections are compared. The problem's delay is longer, so one burst of
+/// failures is not reported.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// What the proxy's counters have shown lately.
@@ -28,10 +29,19 @@ impl TrafficWatch {
         if std::mem::replace(&mut self.shortages, counters.shortages) != counters.shortages {
             self.shortage_at = Some(now);
         }
-        self.full_backends.retain(|_, at| now.since(*at) < 2 * RECENT);
+        self.full_backends
+            .retain(|_, at| now.since(*at) < 2 * RECENT);
         for backend in config.services.iter().flat_map(|service| &service.backends) {
-            let active = || counters.backends.get(&backend.id).map_or(0, |counted| counted.active);
-            if backend.max_connections.is_some_and(|limit| active() >= limit as u64) {
+            let active = || {
+                counters
+                    .backends
+                    .get(&backend.id)
+                    .map_or(0, |counted| counted.active)
+            };
+            if backend
+                .max_connections
+                .is_some_and(|limit| active() >= limit as u64)
+            {
                 self.full_backends.insert(backend.id, now);
             }
         }
@@ -39,7 +49,8 @@ impl TrafficWatch {
     }
 }
 
-/// Backends that accept connections, and then fail their clients. A health check that only connects doesn't notice them.
+/// Backends that accept connections, and then fail their clients. A health check that only connects
+/// doesn't notice them.
 #[derive(Debug, Default)]
 pub(crate) struct FailingBackends {
     window_ends_at: Time,
@@ -53,21 +64,36 @@ impl FailingBackends {
         if now < self.window_ends_at {
             return;
         }
-        let before = std::mem::replace(self, Self { window_ends_at: now + WINDOW, ..Self::default() });
-        for (id, counted) in
-            counters.backends.iter().filter(|(_, counted)| counted.endings.iter().any(|count| *count > 0))
+        let before = std::mem::replace(
+            self,
+            Self {
+                window_ends_at: now + WINDOW,
+                ..Self::default()
+            },
+        );
+        for (id, counted) in counters
+            .backends
+            .iter()
+            .filter(|(_, counted)| counted.endings.iter().any(|count| *count > 0))
         {
-            let (failed, ended) = (backend_traffic(counted).failed(), counted.endings.iter().sum::<u64>());
+            let (failed, ended) = (
+                backend_traffic(counted).failed(),
+                counted.endings.iter().sum::<u64>(),
+            );
             let (failed_before, ended_before) = before.counted.get(id).copied().unwrap_or_default();
             self.counted.insert(*id, (failed, ended));
-            let (failed, ended) = (failed.saturating_sub(failed_before), ended.saturating_sub(ended_before));
+            let (failed, ended) = (
+                failed.saturating_sub(failed_before),
+                ended.saturating_sub(ended_before),
+            );
             if failed > 1 && 10 * failed > ended {
                 self.failing.insert(*id);
             }
         }
     }
 
-    /// Whether more than a tenth of the backend's connections have failed in the last window, and at least two.
+    /// Whether more than a tenth of the backend's connections have failed in the last window, and
+    /// at least two.
     pub(crate) fn contains(&self, backend: BackendId) -> bool {
         self.failing.contains(&backend)
     }
@@ -80,8 +106,11 @@ mod tests {
 
     #[test]
     fn a_backend_fails_while_more_than_a_tenth_of_its_recent_connections_do() {
-        let (id, mut counters, mut backends) =
-            (BackendId(1), Counters::default(), FailingBackends::default());
+        let (id, mut counters, mut backends) = (
+            BackendId(1),
+            Counters::default(),
+            FailingBackends::default(),
+        );
         let mut now = Time::ZERO;
         for (ending, count, normal, expected) in [
             (Ending::ReplyTimeout, 1, 0, false),

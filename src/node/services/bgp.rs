@@ -1,7 +1,8 @@
-//! Whether this machine has a BGP session, so that its routing daemon can announce a VIP with `announce = "route"`.
+//! Whether this machine has a BGP session, so that its routing daemon can announce a VIP with
+//! `announce = "route"`.
 //!
-//! chinthe speaks no BGP, and looks for an established TCP connection on port 179 (RFC 4271 section 8.2.1). With another routing protocol no
-//! node has one, and so no node is worse than another.
+//! chinthe speaks no BGP, and looks for an established TCP connection on port 179 (RFC 4271 section
+//! 8.2.1). With another routing protocol no node has one, and so no node is worse than another.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -12,7 +13,8 @@ use chinthe_config::{Announce, Config};
 use chinthe_core::Time;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The kernel needs long to list many sockets. The pause after a search is so many times its duration, at least.
+/// The kernel needs long to list many sockets. The pause after a search is so many times its
+/// duration, at least.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Searches the kernel's sockets in a thread, because the control loop must not wait for that.
@@ -35,10 +37,15 @@ impl BgpWatch {
         let before = self.has_session;
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
             let (has_session, duration) = search.join().unwrap_or_default();
-            (self.has_session, self.due_at) = (has_session, self.due_at.max(now + duration * PAUSE_FACTOR));
+            (self.has_session, self.due_at) =
+                (has_session, self.due_at.max(now + duration * PAUSE_FACTOR));
         } else if self.search.is_none() && now >= self.due_at {
             self.due_at = now + INTERVAL;
-            if config.vips.iter().any(|vip| vip.announce == Announce::Route) {
+            if config
+                .vips
+                .iter()
+                .any(|vip| vip.announce == Announce::Route)
+            {
                 self.search = thread::Builder::new().name("bgp".into()).spawn(search).ok();
             }
         }
@@ -55,7 +62,8 @@ fn search() -> (bool, Duration) {
     (lines.any(|line| is_session(&line)), began_at.elapsed())
 }
 
-/// A line has a number, the local and the remote address with their ports in hexadecimal, and the state. See `proc_net(5)`.
+/// A line has a number, the local and the remote address with their ports in hexadecimal, and the
+/// state. See `proc_net(5)`.
 fn is_session(line: &str) -> bool {
     let fields: Vec<&str> = line.split_whitespace().skip(1).take(3).collect();
     matches!(fields[..], [local, remote, "01"] if local.ends_with(":00B3") || remote.ends_with(":00B3"))

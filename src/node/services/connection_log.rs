@@ -45,17 +45,29 @@ pub(crate) fn start(
     node: &str,
     lines: LineWriter,
 ) -> io::Result<ConnectionWriter> {
-    let lines = Lines::new(lines, syslog.map(|server| Syslog::new(server, facility, node)).transpose()?);
+    let lines = Lines::new(
+        lines,
+        syslog
+            .map(|server| Syslog::new(server, facility, node))
+            .transpose()?,
+    );
     let (sender, records) = mpsc::sync_channel(QUEUE);
     let missing = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&missing);
     let write = move || write_all(&records, &counter, lines);
-    let thread = thread::Builder::new().name("connections".into()).spawn(write)?;
-    Ok(ConnectionWriter { records: Some(sender), missing, thread: Some(thread) })
+    let thread = thread::Builder::new()
+        .name("connections".into())
+        .spawn(write)?;
+    Ok(ConnectionWriter {
+        records: Some(sender),
+        missing,
+        thread: Some(thread),
+    })
 }
 
 impl ConnectionWriter {
-    /// Never blocks. If the queue is full, the record is dropped, and the log says how many are missing.
+    /// Never blocks. If the queue is full, the record is dropped, and the log says how many are
+    /// missing.
     pub(crate) fn add(&self, record: Box<ConnectionRecord>) {
         let Some(records) = &self.records else { return };
         if let Err(TrySendError::Full(_)) = records.try_send(record) {
@@ -68,7 +80,12 @@ impl Drop for ConnectionWriter {
     fn drop(&mut self) {
         self.records = None;
         let deadline = Instant::now() + LAST_LINES;
-        while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) && Instant::now() < deadline {
+        while self
+            .thread
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
+            && Instant::now() < deadline
+        {
             thread::park_timeout(Duration::from_millis(1));
         }
     }
@@ -80,7 +97,10 @@ fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut
         let mut names = BTreeMap::new();
         for record in std::iter::once(first).chain(records.try_iter().take(QUEUE)) {
             let backend = record.served.as_ref().map(|served| {
-                names.entry(served.backend).or_insert_with(|| backend_name(&record, served)).as_str()
+                names
+                    .entry(served.backend)
+                    .or_insert_with(|| backend_name(&record, served))
+                    .as_str()
             });
             if record.service.log == ConnectionLog::Tcplog {
                 lines.add(&tcplog(&record, backend, Timestamp::now()), &[]);
@@ -109,9 +129,15 @@ fn fields<'a>(
         ("service", Some(Field::Text(&record.service.name))),
         ("client", record.client.map(Field::Address)),
         ("backend", backend.map(Field::Text)),
-        ("address", record.served.map(|served| Field::Address(served.address))),
+        (
+            "address",
+            record.served.map(|served| Field::Address(served.address)),
+        ),
         ("wait_ms", record.served.map(|served| time(served.waited))),
-        ("connect_ms", record.served.map(|served| time(served.connected_after))),
+        (
+            "connect_ms",
+            record.served.map(|served| time(served.connected_after)),
+        ),
         ("duration_ms", Some(time(record.duration))),
         ("received_bytes", Some(Field::Count(record.bytes.received))),
         ("sent_bytes", Some(Field::Count(record.bytes.sent))),
@@ -122,16 +148,29 @@ fn fields<'a>(
 
 /// The address, if a reload has added the backend since the client was accepted.
 fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
-    let backend = record.service.backends.iter().find(|backend| backend.id == served.backend);
-    backend.map_or_else(|| served.address.to_string(), |backend| backend.name.clone())
+    let backend = record
+        .service
+        .backends
+        .iter()
+        .find(|backend| backend.id == served.backend);
+    backend.map_or_else(
+        || served.address.to_string(),
+        |backend| backend.name.clone(),
+    )
 }
 
-/// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in UTC.
+/// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in
+/// UTC.
 fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
     let service = &record.service.name;
-    let client =
-        record.client.map_or_else(|| "-:0".to_owned(), |client| format!("{}:{}", client.ip(), client.port()));
-    let accepted = now.checked_sub(record.duration).unwrap_or(now).strftime("%d/%b/%Y:%H:%M:%S%.3f");
+    let client = record.client.map_or_else(
+        || "-:0".to_owned(),
+        |client| format!("{}:{}", client.ip(), client.port()),
+    );
+    let accepted = now
+        .checked_sub(record.duration)
+        .unwrap_or(now)
+        .strftime("%d/%b/%Y:%H:%M:%S%.3f");
     let backend = backend.unwrap_or("<NOSRV>");
     let [waited, connected] = record.served.map_or([-1, -1], |served| {
         [served.waited, served.connected_after].map(|time| time.as_millis() as i64)
@@ -149,7 +188,8 @@ fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> S
     )
 }
 
-/// `HAProxy`'s two letters: who ended the connection, and whether it was still without a backend (`C`) or not (`D`).
+/// `HAProxy`'s two letters: who ended the connection, and whether it was still without a backend
+/// (`C`) or not (`D`).
 fn termination(record: &ConnectionRecord) -> &'static str {
     match record.end {
         End::Closed => "--",
@@ -165,7 +205,9 @@ fn termination(record: &ConnectionRecord) -> &'static str {
         End::Rejected(Rejection::ClientGone) => "CC",
         End::Rejected(Rejection::NoBackend) => "SC",
         End::Rejected(Rejection::Resources) => "RC",
-        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader) => "PR",
+        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader) => {
+            "PR"
+        }
     }
 }
 
@@ -189,7 +231,10 @@ mod tests {
                 connected_after: Duration::from_millis(1),
             }),
             retries: 1,
-            bytes: Bytes { received: 70, sent: 212 },
+            bytes: Bytes {
+                received: 70,
+                sent: 212,
+            },
             duration: Duration::from_millis(1500),
             end: End::Closed,
             backend_connections: 3,
@@ -205,7 +250,11 @@ mod tests {
             tcplog(&record(), Some("web1"), now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/web1 2/1/1500 212 -- 5/4/4/3/1 0/0"
         );
-        let refused = ConnectionRecord { served: None, end: End::Rejected(Rejection::NoBackend), ..record() };
+        let refused = ConnectionRecord {
+            served: None,
+            end: End::Rejected(Rejection::NoBackend),
+            ..record()
+        };
         assert_eq!(
             tcplog(&refused, None, now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/<NOSRV> -1/-1/1500 212 SC 5/4/4/3/1 0/0"
@@ -228,10 +277,20 @@ mod tests {
     #[test]
     fn records_that_do_not_fit_are_counted_and_never_block() {
         let (sender, records) = mpsc::sync_channel(1);
-        let log = ConnectionWriter { records: Some(sender), missing: Arc::default(), thread: None };
+        let log = ConnectionWriter {
+            records: Some(sender),
+            missing: Arc::default(),
+            thread: None,
+        };
         for _ in 0..3 {
             log.add(Box::new(record()));
         }
-        assert_eq!((log.missing.load(Ordering::Relaxed), records.try_iter().count()), (2, 1));
+        assert_eq!(
+            (
+                log.missing.load(Ordering::Relaxed),
+                records.try_iter().count()
+            ),
+            (2, 1)
+        );
     }
 }

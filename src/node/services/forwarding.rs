@@ -1,4 +1,5 @@
-//! Services with `forward = "kernel"`: what the forwarder process has to do, and another process when one has ended.
+//! Services with `forward = "kernel"`: what the forwarder process has to do, and another process
+//! when one has ended.
 //!
 //! The kernel continues to forward without a forwarder. Only changes wait for the next one.
 
@@ -28,7 +29,8 @@ use chinthe_report::telemetry::Event;
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// With so many connections from one VIP to one backend, the kernel's search for a free source port can fail.
+/// With so many connections from one VIP to one backend, the kernel's search for a free source port
+/// can fail.
 const CROWDED: usize = 40_000;
 
 /// The forwarder process, and the state that it has reported.
@@ -37,14 +39,16 @@ pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
     /// `None` while no service needs the rules, or if the kernel has no firewall.
     spare_owner: Option<SpareOwner>,
-    /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
+    /// A forwarder that has the order to end, and when it is killed. The next one starts after its
+    /// end.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
     /// When the next forwarder can be started.
     start_at: Time,
     /// What the forwarder has to do.
     desired: DesiredState,
-    /// The number of the desired frontends that the configuration has. Those after them are retired.
+    /// The number of the desired frontends that the configuration has. Those after them are
+    /// retired.
     configured: usize,
     /// The last desired state that it has received.
     sent: Option<DesiredState>,
@@ -67,7 +71,10 @@ impl Forwarding {
     /// `instance` is the number of the daemon in its network namespace.
     pub(crate) fn new(instance: u8) -> Self {
         Self {
-            desired: DesiredState { instance, ..DesiredState::default() },
+            desired: DesiredState {
+                instance,
+                ..DesiredState::default()
+            },
             state: Self::initial_state(),
             ..Self::default()
         }
@@ -78,19 +85,28 @@ impl Forwarding {
         let mut retired = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(core, config, node);
         self.configured = self.desired.frontends.len();
-        let configured: BTreeSet<_> =
-            self.desired.frontends.iter().map(|frontend| frontend.address).collect();
+        let configured: BTreeSet<_> = self
+            .desired
+            .frontends
+            .iter()
+            .map(|frontend| frontend.address)
+            .collect();
         retired.retain(|frontend| !configured.contains(&frontend.address));
-        self.desired.frontends.extend(retired.into_iter().map(|frontend| Frontend {
-            backends: Vec::new(),
-            has_unchecked: false,
-            ..frontend
-        }));
+        self.desired
+            .frontends
+            .extend(retired.into_iter().map(|frontend| Frontend {
+                backends: Vec::new(),
+                has_unchecked: false,
+                ..frontend
+            }));
     }
 
     fn add_frontends(&mut self, core: &Core, config: &Config, node: &str) {
-        let services: Vec<&Service> =
-            config.services.iter().filter(|service| service.forward == Forward::Kernel).collect();
+        let services: Vec<&Service> = config
+            .services
+            .iter()
+            .filter(|service| service.forward == Forward::Kernel)
+            .collect();
         self.on_nodes.clear();
         if services.is_empty() {
             return;
@@ -99,17 +115,32 @@ impl Forwarding {
         let nowhere = Pool::default();
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
-        of_nodes.extend(config.cluster.nodes.values().copied().chain(vip_addresses(config)));
-        self.desired.interfaces =
-            config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
+        of_nodes.extend(
+            config
+                .cluster
+                .nodes
+                .values()
+                .copied()
+                .chain(vip_addresses(config)),
+        );
+        self.desired.interfaces = config
+            .vips
+            .iter()
+            .filter_map(|vip| vip.interface.on(node))
+            .cloned()
+            .collect();
         for service in services {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
             for (backend, address) in core.service(id).into_iter().flat_map(endpoints) {
-                // `chinthe check` finds only some of these: a backend can have a name, and a node several addresses.
+                // `chinthe check` finds only some of these: a backend can have a name, and a node
+                // several addresses.
                 let ip = address.ip();
-                let is_local = was_local.get(&ip).copied().unwrap_or_else(|| ThisHost.is_local(ip));
+                let is_local = was_local
+                    .get(&ip)
+                    .copied()
+                    .unwrap_or_else(|| ThisHost.is_local(ip));
                 self.is_local.insert(ip, is_local);
                 if is_local || of_nodes.contains(&ip) {
                     self.on_nodes.push((backend, ip));
@@ -120,8 +151,10 @@ impl Forwarding {
             let mut backends = pool.turns();
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontends(service, config) {
-                let owners =
-                    pool.targets.iter().map(|target| ((address, target.address), (id, target.backend)));
+                let owners = pool
+                    .targets
+                    .iter()
+                    .map(|target| ((address, target.address), (id, target.backend)));
                 self.owners.extend(owners);
                 self.desired.frontends.push(Frontend {
                     address,
@@ -134,7 +167,8 @@ impl Forwarding {
         }
     }
 
-    /// The addresses of this machine have changed. [`set_services`](Self::set_services) has to follow.
+    /// The addresses of this machine have changed. [`set_services`](Self::set_services) has to
+    /// follow.
     pub(crate) fn forget_local_addresses(&mut self) {
         self.is_local.clear();
     }
@@ -154,23 +188,33 @@ impl Forwarding {
         self.is_needed() && self.is_working().is_none()
     }
 
-    /// Removes the rules that the configuration no longer has. Until then they have no backends for new connections.
+    /// Removes the rules that the configuration no longer has. Until then they have no backends for
+    /// new connections.
     pub(crate) fn remove_retired(&mut self) {
         self.desired.frontends.truncate(self.configured);
     }
 
-    /// Records which VIPs this node holds. Returns whether that has changed, and with it the [counts](Self::counts).
+    /// Records which VIPs this node holds. Returns whether that has changed, and with it the
+    /// [counts](Self::counts).
     pub(crate) fn follow_vips(&mut self, core: &Core, config: &Config) -> bool {
         if !self.has_rules() {
             return false;
         }
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
-        let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
-        let before = std::mem::replace(&mut self.desired.held, held.map(|address| address.ip).collect());
+        let held = config
+            .vips
+            .iter()
+            .filter(|vip| is_held(vip.id))
+            .flat_map(|vip| &vip.addresses);
+        let before = std::mem::replace(
+            &mut self.desired.held,
+            held.map(|address| address.ip).collect(),
+        );
         before != self.desired.held
     }
 
-    /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
+    /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not
+    /// needed, without waiting for it.
     pub(crate) fn update(
         &mut self,
         core: &Core,
@@ -202,7 +246,11 @@ impl Forwarding {
             self.set_services(core, config, node);
         }
         let connections = open(self.state.counts.iter());
-        if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, connections, now) {
+        if self.forwarder.is_some()
+            && self
+                .watch
+                .take_hung(core.timing().hang_timeout, connections, now)
+        {
             // Fails if the launcher is dead. Then this process dies, too.
             let _ = launcher.kill(Role::Forwarder);
             self.lose("the process hangs");
@@ -213,20 +261,31 @@ impl Forwarding {
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
             match Forwarder::start(launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
-                Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
+                Err(error) => Event::ForwarderLost {
+                    error: &error.to_string(),
+                }
+                .emit(),
             }
         }
-        if let Some(forwarder) = self.forwarder.as_ref().filter(|_| self.sent.as_ref() != Some(&self.desired))
+        if let Some(forwarder) = self
+            .forwarder
+            .as_ref()
+            .filter(|_| self.sent.as_ref() != Some(&self.desired))
         {
             // If it is too slow now, it gets the next state.
-            if forwarder.send(&Order::SetDesiredState(self.desired.clone())).is_ok() {
+            if forwarder
+                .send(&Order::SetDesiredState(self.desired.clone()))
+                .is_ok()
+            {
                 self.sent = Some(self.desired.clone());
             }
         }
     }
 
     fn supervise_stop(&mut self, launcher: &Launcher, now: Time) {
-        let Some((forwarder, deadline)) = &mut self.stopping else { return };
+        let Some((forwarder, deadline)) = &mut self.stopping else {
+            return;
+        };
         if !matches!(forwarder.receive(), Ok(Some(_))) {
             self.stopping = None;
         } else if now >= *deadline {
@@ -238,7 +297,9 @@ impl Forwarding {
 
     /// The next reports, if some have arrived.
     pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
-        let Some(forwarder) = &mut self.forwarder else { return Vec::new() };
+        let Some(forwarder) = &mut self.forwarder else {
+            return Vec::new();
+        };
         let reason = match forwarder.receive() {
             Ok(Some(reports)) => {
                 if !reports.is_empty() {
@@ -263,10 +324,16 @@ impl Forwarding {
         if state.missing != self.state.missing {
             match &state.missing {
                 None => Event::ForwardingUp {}.emit(),
-                Some(missing) => Event::ForwardingMissing { reason: &missing.reason }.emit(),
+                Some(missing) => Event::ForwardingMissing {
+                    reason: &missing.reason,
+                }
+                .emit(),
             }
         }
-        for chain in state.dropping_chains.iter().filter(|chain| !self.state.dropping_chains.contains(chain))
+        for chain in state
+            .dropping_chains
+            .iter()
+            .filter(|chain| !self.state.dropping_chains.contains(chain))
         {
             Event::ForwardingFiltered { chain }.emit();
         }
@@ -275,9 +342,16 @@ impl Forwarding {
                 *self.begun.entry(*owner).or_default() += count.begun;
             }
         }
-        let configured = self.desired.frontends.iter().flat_map(|frontend| &frontend.all_backends);
-        let in_use: BTreeSet<_> = configured.chain(state.counts.iter().map(|count| &count.backend)).collect();
-        self.owners.retain(|(_, backend), _| in_use.contains(backend));
+        let configured = self
+            .desired
+            .frontends
+            .iter()
+            .flat_map(|frontend| &frontend.all_backends);
+        let in_use: BTreeSet<_> = configured
+            .chain(state.counts.iter().map(|count| &count.backend))
+            .collect();
+        self.owners
+            .retain(|(_, backend), _| in_use.contains(backend));
         self.state = state;
     }
 
@@ -290,11 +364,14 @@ impl Forwarding {
     }
 
     fn initial_state() -> ForwarderState {
-        ForwarderState { missing: Some(Missing::starting()), ..ForwarderState::default() }
+        ForwarderState {
+            missing: Some(Missing::starting()),
+            ..ForwarderState::default()
+        }
     }
 
-    /// Whether the kernel forwards, according to the last report. It continues without a forwarder. `None` before the first
-    /// report.
+    /// Whether the kernel forwards, according to the last report. It continues without a forwarder.
+    /// `None` before the first report.
     pub(crate) fn is_working(&self) -> Option<bool> {
         (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
     }
@@ -308,15 +385,22 @@ impl Forwarding {
         })
     }
 
-    /// The counts of the VIPs that this node holds now. A busy forwarder notices a move seconds later.
+    /// The counts of the VIPs that this node holds now. A busy forwarder notices a move seconds
+    /// later.
     fn own_counts(&self) -> impl Iterator<Item = &Count> {
-        self.state.counts.iter().filter(|count| self.desired.held.contains(&count.frontend.ip()))
+        self.state
+            .counts
+            .iter()
+            .filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
     /// The numbers of connections.
     pub(crate) fn counts(&self) -> Forwarded {
-        let mut counts: BTreeMap<_, _> =
-            self.begun.iter().map(|(owner, begun)| (*owner, (*begun, 0))).collect();
+        let mut counts: BTreeMap<_, _> = self
+            .begun
+            .iter()
+            .map(|(owner, begun)| (*owner, (*begun, 0)))
+            .collect();
         for count in self.own_counts() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.entry(*owner).or_default().1 += count.open;
@@ -328,7 +412,11 @@ impl Forwarding {
     /// What the status shows; `None` without a service that the kernel forwards.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
         self.is_needed().then(|| status::Forwarding {
-            missing: self.state.missing.as_ref().map(|missing| missing.reason.clone()),
+            missing: self
+                .state
+                .missing
+                .as_ref()
+                .map(|missing| missing.reason.clone()),
             copies: open(self.state.counts.iter()) - open(self.own_counts()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
@@ -344,10 +432,17 @@ impl Forwarding {
             .missing
             .iter()
             .map(|Missing { reason, hint }| Problem::ForwardingMissing { reason, hint });
-        let overridden = self.state.overridden.map(|address| Problem::ForwardingOverridden { address });
+        let overridden = self
+            .state
+            .overridden
+            .map(|address| Problem::ForwardingOverridden { address });
         let on_nodes = self.on_nodes.iter().filter_map(|&(id, address)| {
             let (service, backend) = core.backend(id)?;
-            Some(Problem::BackendOnNode { service: service.name(), backend: backend.name(), address })
+            Some(Problem::BackendOnNode {
+                service: service.name(),
+                backend: backend.name(),
+                address,
+            })
         });
         // Services with the same VIP and the same backend share their source ports.
         let ports = |count: &Count| (count.frontend.ip(), count.backend);
@@ -355,15 +450,23 @@ impl Forwarding {
         for count in &self.state.counts {
             *used.entry(ports(count)).or_insert(0) += count.open as usize;
         }
-        let crowded = self.own_counts().filter(|count| used[&ports(count)] >= CROWDED).filter_map(|count| {
-            let (service, backend) = core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
-            Some(Problem::FewSourcePorts {
-                service: service.name(),
-                backend: backend.name(),
-                vip: count.frontend.ip(),
-            })
-        });
-        missing.chain(overridden).chain(on_nodes).chain(crowded).collect()
+        let crowded = self
+            .own_counts()
+            .filter(|count| used[&ports(count)] >= CROWDED)
+            .filter_map(|count| {
+                let (service, backend) =
+                    core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+                Some(Problem::FewSourcePorts {
+                    service: service.name(),
+                    backend: backend.name(),
+                    vip: count.frontend.ip(),
+                })
+            });
+        missing
+            .chain(overridden)
+            .chain(on_nodes)
+            .chain(crowded)
+            .collect()
     }
 
     /// Readable when a report has arrived or the forwarder has ended.
@@ -381,7 +484,9 @@ impl Forwarding {
 
     /// Takes that socket of an old daemon.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
-        self.spare_owner = sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
+        self.spare_owner = sockets
+            .take(&Purpose::SpareOwner(Role::Forwarder))
+            .map(SpareOwner);
     }
 
     /// Ends the forwarder, and waits until it has removed its rules.
@@ -401,13 +506,19 @@ fn open<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
 /// The addresses of all backends.
 fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
     service.backends().iter().flat_map(|backend| {
-        backend.endpoints().iter().filter_map(Endpoint::address).map(|address| (backend.id(), address))
+        backend
+            .endpoints()
+            .iter()
+            .filter_map(Endpoint::address)
+            .map(|address| (backend.id(), address))
     })
 }
 
 /// How long a half-closed connection lasts without a packet; `None` with the default timeouts.
 fn timeout(service: &Service) -> Option<Duration> {
-    service.has_idle_timeout.then(|| service.timeout.client.max(service.timeout.server))
+    service
+        .has_idle_timeout
+        .then(|| service.timeout.client.max(service.timeout.server))
 }
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
@@ -437,13 +548,24 @@ mod tests {
         for index in [0, 1] {
             let backend = &core.services()[0].backends()[index];
             let (backend, address) = (backend.id(), backend.endpoints()[0].address());
-            core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
+            core.handle(
+                Input::HealthChecked {
+                    backend,
+                    address,
+                    success: true,
+                },
+                Time::ZERO,
+            );
         }
         let mut forwarding = Forwarding::new(1);
         forwarding.set_services(&core, &config, &identity.name);
-        let backends: Vec<SocketAddr> = ["198.51.100.1:8080", "198.51.100.2:8080", "198.51.100.1:8080"]
-            .map(|text| text.parse().unwrap())
-            .into();
+        let backends: Vec<SocketAddr> = [
+            "198.51.100.1:8080",
+            "198.51.100.2:8080",
+            "198.51.100.1:8080",
+        ]
+        .map(|text| text.parse().unwrap())
+        .into();
         let expected: Vec<Frontend> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
             .map(|address| Frontend {
                 address: address.parse().unwrap(),
@@ -454,7 +576,10 @@ mod tests {
             })
             .into();
         assert_eq!(forwarding.desired.frontends, expected);
-        assert_eq!(forwarding.desired.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
+        assert_eq!(
+            forwarding.desired.interfaces,
+            ["eth1".to_owned(), "eth2".to_owned()].into()
+        );
     }
 
     #[test]
@@ -468,34 +593,81 @@ mod tests {
         let frontend: SocketAddr = "192.0.2.69:53".parse().unwrap();
         let backend = "198.51.100.1:53".parse().unwrap();
         let id = core.services()[0].backends()[0].id();
-        core.handle(Input::HealthChecked { backend: id, address: Some(backend), success: true }, Time::ZERO);
+        core.handle(
+            Input::HealthChecked {
+                backend: id,
+                address: Some(backend),
+                success: true,
+            },
+            Time::ZERO,
+        );
         let mut forwarding = Forwarding::new(1);
         forwarding.set_services(&core, &config, &identity.name);
-        for (open, is_held, expected) in [(19_999, true, false), (20_000, true, true), (20_000, false, false)]
-        {
+        for (open, is_held, expected) in [
+            (19_999, true, false),
+            (20_000, true, true),
+            (20_000, false, false),
+        ] {
             forwarding.desired.held = is_held.then_some(frontend.ip()).into_iter().collect();
-            let own = Count { frontend, backend, open, begun: 0 };
-            let counts = vec![own, Count { frontend: "192.0.2.69:54".parse().unwrap(), open: 20_000, ..own }];
-            forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
+            let own = Count {
+                frontend,
+                backend,
+                open,
+                begun: 0,
+            };
+            let counts = vec![
+                own,
+                Count {
+                    frontend: "192.0.2.69:54".parse().unwrap(),
+                    open: 20_000,
+                    ..own
+                },
+            ];
+            forwarding.set_state(ForwarderState {
+                counts,
+                ..ForwarderState::default()
+            });
             let problems = forwarding.problems(&core);
-            let is_named =
-                matches!(problems[..], [Problem::FewSourcePorts { service: "dns", backend: "a", .. }]);
+            let is_named = matches!(
+                problems[..],
+                [Problem::FewSourcePorts {
+                    service: "dns",
+                    backend: "a",
+                    ..
+                }]
+            );
             assert_eq!(is_named, expected, "{open}");
-            assert_eq!(forwarding.status().unwrap().copies, if is_held { 0 } else { open + 20_000 });
+            assert_eq!(
+                forwarding.status().unwrap().copies,
+                if is_held { 0 } else { open + 20_000 }
+            );
         }
     }
 
     #[test]
     fn a_former_address_of_a_backend_is_forgotten_after_its_last_connection_which_stays_counted() {
-        let (frontend, backend) = ("192.0.2.69:80".parse().unwrap(), "198.51.100.1:80".parse().unwrap());
+        let (frontend, backend) = (
+            "192.0.2.69:80".parse().unwrap(),
+            "198.51.100.1:80".parse().unwrap(),
+        );
         let owner = (ServiceId(1), BackendId(1));
         let mut forwarding = Forwarding::new(1);
         forwarding.owners.insert((frontend, backend), owner);
         forwarding.desired.held.insert(SocketAddr::ip(&frontend));
         let mut report = |counts: &[(u64, u64)]| {
-            let counts =
-                counts.iter().map(|&(begun, open)| Count { frontend, backend, open, begun }).collect();
-            forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
+            let counts = counts
+                .iter()
+                .map(|&(begun, open)| Count {
+                    frontend,
+                    backend,
+                    open,
+                    begun,
+                })
+                .collect();
+            forwarding.set_state(ForwarderState {
+                counts,
+                ..ForwarderState::default()
+            });
             (forwarding.counts().0[&owner], forwarding.owners.len())
         };
         assert_eq!(report(&[(2, 2)]), ((2, 2), 1));

@@ -18,7 +18,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ProxyListeners {
     configured: BTreeSet<Listener>,
     open: BTreeSet<Listener>,
-    /// The configured listeners that are missing. Another program can take a port between a crash and the next daemon.
+    /// The configured listeners that are missing. Another program can take a port between a crash
+    /// and the next daemon.
     pub(super) failures: Failures,
     /// Tries to open the missing listeners. That can wait for the launcher.
     thread: Option<JoinHandle<(Opened, Failures)>>,
@@ -27,12 +28,17 @@ pub(crate) struct ProxyListeners {
 
 impl ProxyListeners {
     pub(crate) fn new(config: &Config, failures: Failures) -> Self {
-        Self { configured: listeners::configured(config).collect(), failures, ..Self::default() }
+        Self {
+            configured: listeners::configured(config).collect(),
+            failures,
+            ..Self::default()
+        }
     }
 
     pub(super) fn set_config(&mut self, config: &Config) {
         self.configured = listeners::configured(config).collect();
-        self.failures.retain(|listener, _| self.configured.contains(listener));
+        self.failures
+            .retain(|listener, _| self.configured.contains(listener));
     }
 
     /// The listeners that a reload doesn't have to open.
@@ -44,21 +50,27 @@ impl ProxyListeners {
         !self.open.is_subset(&self.configured)
     }
 
-    /// Returns the changes for a proxy with so many `workers`. Listeners that are not configured any more stay if `keep` says so.
+    /// Returns the changes for a proxy with so many `workers`. Listeners that are not configured
+    /// any more stay if `keep` says so.
     pub(crate) fn reconcile(
         &mut self,
         opened: Opened,
         workers: usize,
         keep: impl Fn(&Listener) -> bool,
     ) -> proxy::Listeners {
-        let closed: Vec<Listener> =
-            self.open.difference(&self.configured).copied().filter(|listener| !keep(listener)).collect();
+        let closed: Vec<Listener> = self
+            .open
+            .difference(&self.configured)
+            .copied()
+            .filter(|listener| !keep(listener))
+            .collect();
         self.open.retain(|listener| !closed.contains(listener));
         let mut by_worker: Vec<Vec<_>> = (0..workers).map(|_| Vec::new()).collect();
         for (listener, sockets) in opened {
             if self.configured.contains(&listener) && self.open.insert(listener) {
                 self.failures.remove(&listener);
-                // With fewer workers than the old daemon, some get several. Closing one would reset the clients in its queue.
+                // With fewer workers than the old daemon, some get several. Closing one would reset
+                // the clients in its queue.
                 for (number, socket) in sockets.into_iter().enumerate() {
                     by_worker[number % workers].push((listener.service, socket));
                 }
@@ -66,27 +78,42 @@ impl ProxyListeners {
         }
         proxy::Listeners {
             opened: by_worker,
-            closed: closed.iter().map(|closed| (closed.service, closed.address)).collect(),
+            closed: closed
+                .iter()
+                .map(|closed| (closed.service, closed.address))
+                .collect(),
         }
     }
 
-    /// Tries to open the missing listeners from time to time. Returns the result of an attempt that has ended.
-    pub(super) fn retry(&mut self, config: &Config, launcher: &Arc<Launcher>, now: Time) -> Option<Opened> {
+    /// Tries to open the missing listeners from time to time. Returns the result of an attempt that
+    /// has ended.
+    pub(super) fn retry(
+        &mut self,
+        config: &Config,
+        launcher: &Arc<Launcher>,
+        now: Time,
+    ) -> Option<Opened> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             let (opened, mut failures) = thread.join().ok()?;
             // A reload may have come in between.
-            failures
-                .retain(|listener, _| self.configured.contains(listener) && !self.open.contains(listener));
+            failures.retain(|listener, _| {
+                self.configured.contains(listener) && !self.open.contains(listener)
+            });
             self.failures = failures;
             return Some(opened);
         }
         if self.thread.is_none() && now >= self.retry_at && !self.configured.is_subset(&self.open) {
             self.retry_at = now + RETRY_INTERVAL;
-            let (missing, own): (_, Ports) =
-                (&self.configured - &self.open, self.open.iter().map(Listener::port).collect());
+            let (missing, own): (_, Ports) = (
+                &self.configured - &self.open,
+                self.open.iter().map(Listener::port).collect(),
+            );
             let (settings, launcher) = (config.proxy.clone(), Arc::clone(launcher));
             let open = move || listeners::open_free(missing, &own, &settings, &launcher);
-            self.thread = thread::Builder::new().name("listeners".into()).spawn(open).ok();
+            self.thread = thread::Builder::new()
+                .name("listeners".into())
+                .spawn(open)
+                .ok();
         }
         None
     }
@@ -99,15 +126,28 @@ mod tests {
 
     #[test]
     fn a_reload_closes_the_listeners_that_are_not_configured_any_more() {
-        let two_listeners =
-            chinthe_config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
+        let two_listeners = chinthe_config::example()
+            .replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, .., core) = example::started(&two_listeners);
         let open = listeners::configured(&before).collect();
-        let mut listeners = ProxyListeners { open, ..ProxyListeners::default() };
+        let mut listeners = ProxyListeners {
+            open,
+            ..ProxyListeners::default()
+        };
         listeners.set_config(&example::node().0);
         assert_eq!(listeners.reconcile(Opened::new(), 1, |_| true).closed, []);
-        assert_eq!(listeners.in_use().len(), 2, "a listener that is kept is still in use");
+        assert_eq!(
+            listeners.in_use().len(),
+            2,
+            "a listener that is kept is still in use"
+        );
         let closed = listeners.reconcile(Opened::new(), 1, |_| false).closed;
-        assert_eq!(closed, [(core.services()[0].id(), "0.0.0.0:81".parse().expect("an address"))]);
+        assert_eq!(
+            closed,
+            [(
+                core.services()[0].id(),
+                "0.0.0.0:81".parse().expect("an address")
+            )]
+        );
     }
 }

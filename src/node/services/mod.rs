@@ -1,4 +1,5 @@
-//! How clients reach the backends: through the proxy or through the kernel, also after a VIP has moved.
+//! How clients reach the backends: through the proxy or through the kernel, also after a VIP has
+//! moved.
 
 mod bgp;
 pub(crate) mod connection_log;
@@ -30,11 +31,13 @@ use chinthe_proxy::{ConnectionCount, Plan, Pools, Proxy};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
-/// How long a service keeps its listeners or its rules in the kernel after a reload has changed `forward`. Meanwhile the forwarder
-/// installs new rules, and requests that are on their way can finish.
+/// How long a service keeps its listeners or its rules in the kernel after a reload has changed
+/// `forward`. Meanwhile the forwarder installs new rules, and requests that are on their way can
+/// finish.
 const OVERLAP: Duration = Duration::from_secs(1);
-/// An update of the pools reads all backends. The next one waits this many times as long as it took, so that thousands of results
-/// share a few updates, and a small configuration waits only microseconds.
+/// An update of the pools reads all backends. The next one waits this many times as long as it
+/// took, so that thousands of results share a few updates, and a small configuration waits only
+/// microseconds.
 const POOLS_PAUSE_FACTOR: u32 = 10;
 const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
 
@@ -46,7 +49,8 @@ pub(crate) struct Services {
     pub(crate) forwarding: Forwarding,
     pub(crate) paths: Paths,
     pub(crate) old_daemons: OldDaemons,
-    /// The unfinished counts of the connections to VIPs: that of the workers, and the guard's count for local programs.
+    /// The unfinished counts of the connections to VIPs: that of the workers, and the guard's count
+    /// for local programs.
     counts: BTreeMap<VipId, (ConnectionCount, Option<u64>)>,
     overlap_until: Option<Time>,
     /// The core has changes that the pools don't have yet.
@@ -91,17 +95,26 @@ impl Services {
         };
         let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
         let before = self.listeners.in_use();
-        let listeners = self.listeners.reconcile(opened, self.proxy.loop_counts().len(), keep);
-        if before.difference(&self.listeners.in_use()).any(|closed| closed.transport == Transport::Udp) {
+        let listeners = self
+            .listeners
+            .reconcile(opened, self.proxy.loop_counts().len(), keep);
+        if before
+            .difference(&self.listeners.in_use())
+            .any(|closed| closed.transport == Transport::Udp)
+        {
             self.old_daemons.close_udp_listeners();
         }
-        self.proxy.replan(Plan::new(services), self.pools(core, node), listeners);
+        self.proxy
+            .replan(Plan::new(services), self.pools(core, node), listeners);
     }
 
     /// The pools, with the agents' limits instead of the configured ones.
     pub(crate) fn pools(&self, core: &Core, node: &Node) -> Pools {
         let mut pools = pools(core, &node.config);
-        for target in pools.values_mut().flat_map(|pool| pool.targets.iter_mut().chain(&mut pool.fallback)) {
+        for target in pools
+            .values_mut()
+            .flat_map(|pool| pool.targets.iter_mut().chain(&mut pool.fallback))
+        {
             if let Some(&limit) = self.agent_limits.get(&(target.backend, target.address)) {
                 target.max_connections = (limit > 0).then_some(limit);
             }
@@ -112,12 +125,16 @@ impl Services {
     pub(crate) fn set_agent_limit(&mut self, report: &AgentReport, core: &Core, node: &Node) {
         let key = (report.backend, report.address);
         // A report can be older than the reload that has removed its agent.
-        let limit = report.max_connections.filter(|_| has_agent(node, report.backend));
+        let limit = report
+            .max_connections
+            .filter(|_| has_agent(node, report.backend));
         if self.agent_limits.get(&key).copied() != limit {
             // Also forgets the addresses that names no longer have.
             self.agent_limits.retain(|&(id, address), _| {
                 (id, address) != key
-                    && core.backend(id).is_some_and(|(_, backend)| backend.has_endpoint(Some(address)))
+                    && core
+                        .backend(id)
+                        .is_some_and(|(_, backend)| backend.has_endpoint(Some(address)))
             });
             self.agent_limits.extend(limit.map(|limit| (key, limit)));
             self.has_outdated_pools = true;
@@ -128,7 +145,8 @@ impl Services {
         let (started_at, pools) = (clock::now(), self.pools(core, node));
         self.old_daemons.set_pools(&pools);
         self.proxy.set_pools(pools);
-        self.forwarding.set_services(core, &node.config, &node.identity.name);
+        self.forwarding
+            .set_services(core, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
         (self.has_outdated_pools, self.may_update_pools_at) = (false, started_at + pause);
     }
@@ -145,14 +163,20 @@ impl Services {
             Some(false) => Event::WorkerStuck {}.emit(),
             None => {}
         }
-        if self.overlap_until.take_if(|until| now >= *until && !self.forwarding.is_starting()).is_some() {
+        if self
+            .overlap_until
+            .take_if(|until| now >= *until && !self.forwarding.is_starting())
+            .is_some()
+        {
             self.forwarding.remove_retired();
             if self.listeners.has_retired() {
                 self.replan(Opened::new(), core, node);
             }
         }
-        if let Some(opened) =
-            self.listeners.retry(&node.config, launcher, now).filter(|opened| !opened.is_empty())
+        if let Some(opened) = self
+            .listeners
+            .retry(&node.config, launcher, now)
+            .filter(|opened| !opened.is_empty())
         {
             self.replan(opened, core, node);
         }
@@ -160,47 +184,67 @@ impl Services {
         if self.old_daemons.update(now) || has_moved {
             self.count_other_connections();
         }
-        self.forwarding.update(core, &node.config, &node.identity.name, launcher, now);
+        self.forwarding
+            .update(core, &node.config, &node.identity.name, launcher, now);
     }
 
     /// The services for which the core has to learn whether this node accepts their clients.
     pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
-        let changes = node.config.services.iter().zip(core.services()).filter_map(|(configured, service)| {
-            let listening = match configured.forward {
-                // Clients that the kernel assigns to a hung worker get no service, so the VIPs move to another node.
-                Forward::Proxy => {
-                    self.workers.are_running()
-                        && self.listeners.failures.keys().all(|missing| missing.service != service.id())
-                }
-                // A forwarder that has just been started reports soon.
-                Forward::Kernel => self.forwarding.is_working()?,
-            };
-            (listening != service.is_listening())
-                .then_some(Input::Listening { service: service.id(), listening })
-        });
+        let changes =
+            node.config
+                .services
+                .iter()
+                .zip(core.services())
+                .filter_map(|(configured, service)| {
+                    let listening = match configured.forward {
+                        // Clients that the kernel assigns to a hung worker get no service, so the
+                        // VIPs move to another node.
+                        Forward::Proxy => {
+                            self.workers.are_running()
+                                && self
+                                    .listeners
+                                    .failures
+                                    .keys()
+                                    .all(|missing| missing.service != service.id())
+                        }
+                        // A forwarder that has just been started reports soon.
+                        Forward::Kernel => self.forwarding.is_working()?,
+                    };
+                    (listening != service.is_listening()).then_some(Input::Listening {
+                        service: service.id(),
+                        listening,
+                    })
+                });
         changes.collect()
     }
 
     /// Lets status and metrics include the connections of the kernel and of old daemons.
     pub(crate) fn count_other_connections(&self) {
-        self.proxy.set_forwarded(self.old_daemons.add_connections(self.forwarding.counts()));
+        self.proxy
+            .set_forwarded(self.old_daemons.add_connections(self.forwarding.counts()));
     }
 
     /// Begins to count the connections of clients that connected to the `addresses` of a VIP.
     pub(crate) fn count_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
-        self.counts.insert(vip, (self.proxy.count_connections(addresses), None));
+        self.counts
+            .insert(vip, (self.proxy.count_connections(addresses), None));
     }
 
     /// Adds the connections of local programs to the unfinished count.
     pub(crate) fn record_local_connections(&mut self, vip: VipId, connections: u64) {
-        self.counts.entry(vip).and_modify(|(_, local)| *local = Some(connections));
+        self.counts
+            .entry(vip)
+            .and_modify(|(_, local)| *local = Some(connections));
     }
 
-    /// The counts that are finished. The connections of old daemons are not known by VIP, so they count for each one.
+    /// The counts that are finished. The connections of old daemons are not known by VIP, so they
+    /// count for each one.
     pub(crate) fn take_counts(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
         self.counts.retain(|&vip, (count, local)| {
-            let Some((own, local)) = count.result().zip(*local) else { return true };
+            let Some((own, local)) = count.result().zip(*local) else {
+                return true;
+            };
             let connections = own + local + self.old_daemons.connections();
             inputs.push(Input::ConnectionsCounted { vip, connections });
             false
@@ -215,19 +259,29 @@ impl Services {
     }
 
     pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> impl Iterator<Item = Problem<'a>> {
-        let missing = self.listeners.failures.iter().filter_map(|(listener, failure)| {
-            let Failure { message, hint } = failure;
-            Some(Problem::ListenerMissing {
-                service: core.service(listener.service)?.name(),
-                reason: message,
-                hint: hint.as_deref().unwrap_or_default(),
-            })
-        });
-        missing.chain(self.forwarding.problems(core)).chain(self.paths.problems(core))
+        let missing = self
+            .listeners
+            .failures
+            .iter()
+            .filter_map(|(listener, failure)| {
+                let Failure { message, hint } = failure;
+                Some(Problem::ListenerMissing {
+                    service: core.service(listener.service)?.name(),
+                    reason: message,
+                    hint: hint.as_deref().unwrap_or_default(),
+                })
+            });
+        missing
+            .chain(self.forwarding.problems(core))
+            .chain(self.paths.problems(core))
     }
 }
 
 fn has_agent(node: &Node, id: BackendId) -> bool {
-    let mut backends = node.config.services.iter().flat_map(|service| &service.backends);
+    let mut backends = node
+        .config
+        .services
+        .iter()
+        .flat_map(|service| &service.backends);
     backends.any(|backend| backend.id == id && backend.check.agent.is_some())
 }

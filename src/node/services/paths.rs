@@ -1,5 +1,5 @@
-//! The driver's part of the path checks, which the core plans: this machine's routes, the checks for the thread "health", and the
-//! problems that follow from their results.
+//! The driver's part of the path checks, which the core plans: this machine's routes, the checks
+//! for the thread "health", and the problems that follow from their results.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,9 @@ use super::bgp::BgpWatch;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Source, Way};
-use chinthe_core::{Core, Holder, Input, Member, PathFailure, PortId, Reason, ServiceId, Time, VipId};
+use chinthe_core::{
+    Core, Holder, Input, Member, PathFailure, PortId, Reason, ServiceId, Time, VipId,
+};
 use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_proxy::Proxy;
@@ -40,26 +42,45 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// What the core needs to know of this machine and of the proxy's clients, as far as that is due.
-    pub(crate) fn read_host(&mut self, core: &Core, config: &Config, proxy: &Proxy, now: Time) -> Vec<Input> {
+    /// What the core needs to know of this machine and of the proxy's clients, as far as that is
+    /// due.
+    pub(crate) fn read_host(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        proxy: &Proxy,
+        now: Time,
+    ) -> Vec<Input> {
         let is_due = self.bgp.has_changed(config, now) || now >= self.host_due;
         let mut inputs = Vec::new();
         if is_due {
             (self.full_table, self.host_due) = (full_table(), now + HOST_INTERVAL);
             let checked = config.services.iter().filter(|service| service.path_check);
             self.ports = checked.flat_map(ports).collect();
-            let (is_table_full, has_bgp_session) = (self.full_table.is_some(), self.bgp.has_session());
-            inputs.push(Input::Host(Host { is_table_full, has_bgp_session, ..try_routes(core, config) }));
+            let (is_table_full, has_bgp_session) =
+                (self.full_table.is_some(), self.bgp.has_session());
+            inputs.push(Input::Host(Host {
+                is_table_full,
+                has_bgp_session,
+                ..try_routes(core, config)
+            }));
         }
         let is_watched = core.paths().watches_clients();
         if is_due || is_watched {
             let (total, is_full) = proxy.load();
             // A client on this machine has not passed the firewall.
             let clients = proxy.watch_clients(is_watched).into_iter();
-            let remote =
-                clients.filter(|(_, client, at)| *client != at.ip() && source_for(*client) != Some(*client));
-            let served = remote.map(|(service, _, at)| PortId::new(service, at)).collect();
-            inputs.push(Input::Clients(Clients { total, is_full, served }));
+            let remote = clients.filter(|(_, client, at)| {
+                *client != at.ip() && source_for(*client) != Some(*client)
+            });
+            let served = remote
+                .map(|(service, _, at)| PortId::new(service, at))
+                .collect();
+            inputs.push(Input::Clients(Clients {
+                total,
+                is_full,
+                served,
+            }));
         }
         inputs
     }
@@ -70,8 +91,10 @@ impl Paths {
             return false;
         }
         self.search_due = now + SEARCH_INTERVAL;
-        let has_own_failure =
-            core.paths().outcomes().any(|(_, outcome)| matches!(outcome, Outcome::Fails(_)));
+        let has_own_failure = core
+            .paths()
+            .outcomes()
+            .any(|(_, outcome)| matches!(outcome, Outcome::Fails(_)));
         if !has_own_failure && !core.is_unreachable() {
             (self.dropping_chains, self.chains_due) = (Vec::new(), now);
             return false;
@@ -84,10 +107,19 @@ impl Paths {
     }
 
     pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
-        let failures = core.paths().outcomes().filter_map(|(path, outcome)| fault(path, outcome, core));
-        let blocked = core.paths().outcomes().filter(|(_, outcome)| *outcome == Outcome::Blocked);
+        let failures = core
+            .paths()
+            .outcomes()
+            .filter_map(|(path, outcome)| fault(path, outcome, core));
+        let blocked = core
+            .paths()
+            .outcomes()
+            .filter(|(_, outcome)| *outcome == Outcome::Blocked);
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
-        let faults = failures.chain(chains.map(|chains| PathFault::Firewall { chains, ports: &self.ports }));
+        let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
+            chains,
+            ports: &self.ports,
+        }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(blocked.filter_map(|(path, _)| {
             Some(Problem::PathCheckBlocked {
@@ -97,46 +129,78 @@ impl Paths {
         }));
         problems.extend(core.vips().iter().filter_map(|vip| {
             Some(match vip.path_failure()? {
-                PathFailure::Unresolved => {
-                    Problem::PathFails { fault: PathFault::Unresolved { vip: vip.name() } }
-                }
+                PathFailure::Unresolved => Problem::PathFails {
+                    fault: PathFault::Unresolved { vip: vip.name() },
+                },
                 PathFailure::Avoided => Problem::PathAvoided { vip: vip.name() },
             })
         }));
         for vip in core.vips() {
             let faults = [
-                vip.misses_spread_packets().then(|| PathFault::Spreading { vip: vip.name() }),
+                vip.misses_spread_packets()
+                    .then(|| PathFault::Spreading { vip: vip.name() }),
                 match vip.shortfall() {
-                    Some(Reason::NoDefaultRoute) => Some(PathFault::DefaultRoute { vip: vip.name() }),
+                    Some(Reason::NoDefaultRoute) => {
+                        Some(PathFault::DefaultRoute { vip: vip.name() })
+                    }
                     Some(Reason::GatewaySilent) => Some(PathFault::Gateway { vip: vip.name() }),
                     Some(Reason::NoBgpSession) => Some(PathFault::BgpSession { vip: vip.name() }),
-                    // The node that checks reports a closed port, and backends have their own problems.
+                    // The node that checks reports a closed port, and backends have their own
+                    // problems.
                     Some(_) | None => None,
                 },
             ];
-            problems.extend(faults.into_iter().flatten().map(|fault| Problem::PathFails { fault }));
+            problems.extend(
+                faults
+                    .into_iter()
+                    .flatten()
+                    .map(|fault| Problem::PathFails { fault }),
+            );
         }
-        problems.extend(self.full_table.map(|size| Problem::ConnectionTableFull { size }));
+        problems.extend(
+            self.full_table
+                .map(|size| Problem::ConnectionTableFull { size }),
+        );
         problems
     }
 }
 
 fn ports(service: &config::Service) -> impl Iterator<Item = String> {
     let protocol = service.transport.as_str();
-    service.listen.iter().map(move |address| format!("{}/{protocol}", address.port()))
+    service
+        .listen
+        .iter()
+        .map(move |address| format!("{}/{protocol}", address.port()))
 }
 
 /// The check for the thread "health". `None` if a reload has removed its service.
 pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
-    let Check { path, source, backends, delay, interval } = check;
-    let transport = config.services.iter().find(|service| service.id == path.service)?.transport;
+    let Check {
+        path,
+        source,
+        backends,
+        delay,
+        interval,
+    } = check;
+    let transport = config
+        .services
+        .iter()
+        .find(|service| service.id == path.service)?
+        .transport;
     let source = match source {
         Source::Any => PathSource::Any,
         Source::Vip(address) => PathSource::Vip(address),
         Source::ToNextNode(own) => PathSource::Own((own, 0).into(), path_check::HOP_LIMIT_TO_NEXT),
         Source::ToRouter(own) => PathSource::Own((own, 0).into(), path_check::HOP_LIMIT),
     };
-    Some(PathCheck { address: path.address, transport, source, backends, delay, interval })
+    Some(PathCheck {
+        address: path.address,
+        transport,
+        source,
+        backends,
+        delay,
+        interval,
+    })
 }
 
 /// The result of such a check for the core.
@@ -146,8 +210,12 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
         PathOutcome::Lossy => Outcome::Lossy,
         PathOutcome::NoBackend => Outcome::NoBackend,
         PathOutcome::Impossible => Outcome::Impossible,
-        PathOutcome::Fails(HealthCheckFailure::Refused) => Outcome::Fails("the connection is refused"),
-        PathOutcome::Fails(HealthCheckFailure::Unreachable) => Outcome::Fails("there is no way to it"),
+        PathOutcome::Fails(HealthCheckFailure::Refused) => {
+            Outcome::Fails("the connection is refused")
+        }
+        PathOutcome::Fails(HealthCheckFailure::Unreachable) => {
+            Outcome::Fails("there is no way to it")
+        }
         PathOutcome::Fails(_) => Outcome::Fails("there is no answer"),
     }
 }
@@ -155,7 +223,11 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
 /// This node's results for the services of a VIP.
 pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
     let mut results = BTreeMap::new();
-    for (path, outcome) in core.paths().outcomes().filter(|(_, outcome)| *outcome != Outcome::Impossible) {
+    for (path, outcome) in core
+        .paths()
+        .outcomes()
+        .filter(|(_, outcome)| *outcome != Outcome::Impossible)
+    {
         if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
         {
             *results.entry(path.service).or_insert(true) &=
@@ -175,53 +247,110 @@ fn fault<'a>(path: &Path, outcome: Outcome, core: &'a Core) -> Option<PathFault<
     let (service, address) = (core.service(path.service)?.name(), path.address);
     let name = |member| core.members().get(member).map(Member::name);
     Some(match path.way {
-        Way::Ring { vip, member, is_routed: true } => {
-            PathFault::Tunnel { service, address, vip: core.vip(vip)?.name(), member: name(member)?, reason }
+        Way::Ring {
+            vip,
+            member,
+            is_routed: true,
+        } => PathFault::Tunnel {
+            service,
+            address,
+            vip: core.vip(vip)?.name(),
+            member: name(member)?,
+            reason,
+        },
+        Way::Vip {
+            vip,
+            holder: Holder { member, .. },
+            ..
         }
-        Way::Vip { vip, holder: Holder { member, .. }, .. } | Way::Ring { vip, member, .. } => {
-            PathFault::Vip { service, address, vip: core.vip(vip)?.name(), member: name(member)?, reason }
-        }
-        Way::Router { vip } => PathFault::Router { service, address, vip: core.vip(vip)?.name(), reason },
-        Way::Node { member, .. } => PathFault::Node { service, address, member: name(member)?, reason },
-        Way::Backend { source, .. } => PathFault::Backend { service, address, source, reason },
+        | Way::Ring { vip, member, .. } => PathFault::Vip {
+            service,
+            address,
+            vip: core.vip(vip)?.name(),
+            member: name(member)?,
+            reason,
+        },
+        Way::Router { vip } => PathFault::Router {
+            service,
+            address,
+            vip: core.vip(vip)?.name(),
+            reason,
+        },
+        Way::Node { member, .. } => PathFault::Node {
+            service,
+            address,
+            member: name(member)?,
+            reason,
+        },
+        Way::Backend { source, .. } => PathFault::Backend {
+            service,
+            address,
+            source,
+            reason,
+        },
     })
 }
 
 /// Finds the own addresses from which this node can check the VIPs that it has itself.
 fn try_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
-        vip.active == Active::All || core.vip(vip.id).is_some_and(|own| own.ring().next.is_some())
+        vip.active == Active::All
+            || core
+                .vip(vip.id)
+                .is_some_and(|own| own.ring().next.is_some())
     };
     let all = config.vips.iter().flat_map(|vip| &vip.addresses);
     let vips = LazyCell::new(|| all.map(|address| address.ip).collect::<BTreeSet<_>>());
-    let services =
-        LazyCell::new(|| config.services.iter().filter_map(path_check_settings).collect::<Vec<_>>());
+    let services = LazyCell::new(|| {
+        config
+            .services
+            .iter()
+            .filter_map(path_check_settings)
+            .collect::<Vec<_>>()
+    });
     let (mut sources, mut default_routes) = (BTreeMap::new(), BTreeSet::new());
     for vip in config.vips.iter().filter(has_ring) {
         let addresses: Vec<IpAddr> = vip.addresses.iter().map(|address| address.ip).collect();
-        let checked = services.iter().flat_map(|service| service.frontends(&addresses)).map(|at| at.ip());
+        let checked = services
+            .iter()
+            .flat_map(|service| service.frontends(&addresses))
+            .map(|at| at.ip());
         for ip in checked.collect::<BTreeSet<_>>() {
             let by_default_route = source_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
-            default_routes.extend((has_default_route && vip.active == Active::All).then_some(ip.is_ipv4()));
+            default_routes
+                .extend((has_default_route && vip.active == Active::All).then_some(ip.is_ipv4()));
             let members = core.members().iter().map(|(_, member)| member.address());
             // The route to the VIP itself ends on this machine.
             let address = match vip.announce {
-                Announce::Arp => neighbours_of(ip).filter(|ip| !vips.contains(ip)).find_map(source_for),
+                Announce::Arp => neighbours_of(ip)
+                    .filter(|ip| !vips.contains(ip))
+                    .find_map(source_for),
                 Announce::Route => by_default_route.or_else(|| {
-                    members.filter(|member| member.is_ipv4() == ip.is_ipv4()).find_map(source_for)
+                    members
+                        .filter(|member| member.is_ipv4() == ip.is_ipv4())
+                        .find_map(source_for)
                 }),
             };
             let address = address.filter(|address| !vips.contains(address));
             sources.extend(address.map(|address| (ip, (address, has_default_route))));
         }
     }
-    Host { sources, default_routes: default_routes.len() as u8, ..Host::default() }
+    Host {
+        sources,
+        default_routes: default_routes.len() as u8,
+        ..Host::default()
+    }
 }
 
 /// The address that the kernel chooses for packets to `target`. `None` without a route.
 fn source_for(target: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    let socket = UdpSocket::bind(if target.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    })
+    .ok()?;
     socket.connect((target, spread_check::PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
@@ -234,7 +363,8 @@ fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
     })
 }
 
-/// The size of the kernel's table of tracked connections, if it is full. Some entries expire all the time, so 99 % count as full.
+/// The size of the kernel's table of tracked connections, if it is full. Some entries expire all
+/// the time, so 99 % count as full.
 fn full_table() -> Option<u64> {
     let count = conntrack_setting("nf_conntrack_count").filter(|count| *count > 0)?;
     conntrack_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)

@@ -16,7 +16,8 @@ pub(crate) struct WorkerWatch {
 }
 
 impl WorkerWatch {
-    /// Compares the counters with the last ones. `Some` if the state has changed: whether all workers run.
+    /// Compares the counters with the last ones. `Some` if the state has changed: whether all
+    /// workers run.
     pub(crate) fn update(&mut self, counts: &[u64], now: Time) -> Option<bool> {
         self.counts.resize(counts.len(), (u64::MAX, now));
         for (last, count) in self.counts.iter_mut().zip(counts) {
@@ -24,7 +25,10 @@ impl WorkerWatch {
                 *last = (*count, now);
             }
         }
-        let is_hung = self.counts.iter().any(|(_, since)| now.since(*since) > TIMEOUT);
+        let is_hung = self
+            .counts
+            .iter()
+            .any(|(_, since)| now.since(*since) > TIMEOUT);
         (std::mem::replace(&mut self.is_hung, is_hung) != is_hung).then_some(!is_hung)
     }
 
@@ -33,7 +37,8 @@ impl WorkerWatch {
         !self.is_hung
     }
 
-    /// Gives all workers the full time again: the driver was late, and so the workers may have been late, too.
+    /// Gives all workers the full time again: the driver was late, and so the workers may have been
+    /// late, too.
     pub(crate) fn extend_time(&mut self, now: Time) {
         for (_, since) in &mut self.counts {
             *since = now;
@@ -51,7 +56,11 @@ mod tests {
         let mut watch = WorkerWatch::default();
         assert_eq!(watch.update(&[1, 1], at(0)), None);
         assert_eq!(watch.update(&[2, 1], at(3)), None);
-        assert_eq!(watch.update(&[3, 1], at(4)), Some(false), "the second worker hangs");
+        assert_eq!(
+            watch.update(&[3, 1], at(4)),
+            Some(false),
+            "the second worker hangs"
+        );
         assert_eq!(watch.update(&[4, 1], at(5)), None);
         assert_eq!(watch.update(&[5, 2], at(6)), Some(true), "it runs again");
         watch.extend_time(at(20));

@@ -25,7 +25,10 @@ impl From<RunError> for ErrorReport {
 }
 
 pub(crate) fn thread_error(error: &io::Error) -> Failure {
-    Failure::new(format!("can't start: {error}"), "see `ulimit -n` and `ulimit -u`")
+    Failure::new(
+        format!("can't start: {error}"),
+        "see `ulimit -n` and `ulimit -u`",
+    )
 }
 
 pub(crate) fn launcher_error(error: &io::Error) -> Failure {

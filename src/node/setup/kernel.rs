@@ -1,5 +1,5 @@
-//! The kernel's features that a node can do without, and what each lack costs. The log of the start and
-//! `chinthe doctor` both use this list.
+//! The kernel's features that a node can do without, and what each lack costs. The log of the start
+//! and `chinthe doctor` both use this list.
 
 use std::io;
 
@@ -54,7 +54,12 @@ const FEATURES: &[KernelFeature] = &[
         only_saves_cpu: true,
         cost: "each forwarded packet passes routing and rules, which needs more CPU time",
         needs: "Linux 5.14 with CONFIG_NF_FLOW_TABLE",
-        is_used: |config| config.services.iter().any(|service| service.forward == Forward::Kernel),
+        is_used: |config| {
+            config
+                .services
+                .iter()
+                .any(|service| service.forward == Forward::Kernel)
+        },
     },
 ];
 
@@ -79,10 +84,12 @@ impl KernelFeature {
     }
 }
 
-/// Logs each feature that the kernel lacks. A daemon without `CAP_NET_ADMIN` logs nothing here: its guard
-/// can't start.
+/// Logs each feature that the kernel lacks. A daemon without `CAP_NET_ADMIN` logs nothing here: its
+/// guard can't start.
 pub(crate) fn log_missing_features(config: &Config) {
-    for feature in KernelFeature::used_by(config).filter(|feature| matches!((feature.probe)(), Ok(false))) {
+    for feature in
+        KernelFeature::used_by(config).filter(|feature| matches!((feature.probe)(), Ok(false)))
+    {
         if feature.only_saves_cpu {
             tracing::info!(hint = feature.hint(), "{}", feature.lack());
         } else {

@@ -1,4 +1,5 @@
-//! The proxy's listeners: which ones a configuration has, and how they are opened. That can wait for the launcher.
+//! The proxy's listeners: which ones a configuration has, and how they are opened. That can wait
+//! for the launcher.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,17 +34,23 @@ impl Listener {
         (self.transport, self.address.port())
     }
 
-    /// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
-    /// The node's `own` ports count as free: a service can move between `*:80` and one address with that port.
+    /// Two daemons of the same user could share a port without an error, so each port is checked
+    /// before it is opened. The node's `own` ports count as free: a service can move between `*:80`
+    /// and one address with that port.
     pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
-        match (!own.contains(&self.port())).then(|| proxy::check_port_is_free(self.transport, self.address)) {
+        match (!own.contains(&self.port()))
+            .then(|| proxy::check_port_is_free(self.transport, self.address))
+        {
             // The launcher may have the permission.
-            Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => Err(self.error(&error)),
+            Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => {
+                Err(self.error(&error))
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Opens a socket for each worker. Without `accepts`, a TCP socket gets no clients before a call of listen(2).
+    /// Opens a socket for each worker. Without `accepts`, a TCP socket gets no clients before a
+    /// call of listen(2).
     pub(crate) fn open(
         self,
         settings: &config::Proxy,
@@ -53,11 +60,15 @@ impl Listener {
         let (address, congestion_control) = (self.address, settings.congestion_control.as_deref());
         let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
         let sockets = (0..count_workers(settings)).map(|_| match self.transport {
-            Transport::Tcp if accepts => proxy::listen(address, settings.backlog, congestion_control, bind),
+            Transport::Tcp if accepts => {
+                proxy::listen(address, settings.backlog, congestion_control, bind)
+            }
             Transport::Tcp => proxy::prepare_listener(address, congestion_control, bind),
             Transport::Udp => proxy::listen_udp(address, bind),
         });
-        sockets.collect::<io::Result<_>>().map_err(|error| self.error(&error))
+        sockets
+            .collect::<io::Result<_>>()
+            .map_err(|error| self.error(&error))
     }
 
     pub(crate) fn error(self, error: &io::Error) -> Failure {
@@ -85,7 +96,11 @@ impl Listener {
 pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
     config.services.iter().flat_map(|service| {
         let (id, transport) = (service.id, service.transport);
-        service.listeners.iter().map(move |&address| Listener { service: id, transport, address })
+        service.listeners.iter().map(move |&address| Listener {
+            service: id,
+            transport,
+            address,
+        })
     })
 }
 
@@ -97,8 +112,10 @@ pub(crate) fn open_free(
     launcher: &Launcher,
 ) -> (Opened, Failures) {
     // All checks come first, because two of the listeners can have the same port.
-    let checked: Vec<_> =
-        listeners.into_iter().map(|listener| (listener, listener.check_is_free(own))).collect();
+    let checked: Vec<_> = listeners
+        .into_iter()
+        .map(|listener| (listener, listener.check_is_free(own)))
+        .collect();
     let (mut opened, mut failures) = (Opened::new(), Failures::new());
     for (listener, is_free) in checked {
         match is_free.and_then(|()| listener.open(settings, launcher, true)) {
@@ -110,5 +127,7 @@ pub(crate) fn open_free(
 }
 
 pub(crate) fn count_workers(settings: &config::Proxy) -> usize {
-    settings.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
+    settings
+        .workers
+        .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }

@@ -18,20 +18,40 @@ const SMALL_CLUSTER_PEERS: usize = 6;
 /// The other nodes' addresses that the configuration has. Names of seeds are resolved later.
 pub(crate) fn known_addresses(config: &Config) -> Vec<SocketAddr> {
     let seeds = config.cluster.seeds.iter().filter_map(Endpoint::known);
-    seeds.chain(config.cluster.nodes.values().map(|ip| SocketAddr::new(*ip, peers::PORT))).collect()
+    seeds
+        .chain(
+            config
+                .cluster
+                .nodes
+                .values()
+                .map(|ip| SocketAddr::new(*ip, peers::PORT)),
+        )
+        .collect()
 }
 
 /// The part of the configuration that the core needs.
 pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
-    let seed_names = config.cluster.seeds.iter().filter(|seed| matches!(seed, Endpoint::Name(..))).count();
+    let seed_names = config
+        .cluster
+        .seeds
+        .iter()
+        .filter(|seed| matches!(seed, Endpoint::Name(..)))
+        .count();
     let own = [identity.address, configured_address(config, identity)];
-    let other_addresses: BTreeSet<IpAddr> =
-        known_addresses(config).iter().map(SocketAddr::ip).filter(|ip| !own.contains(ip)).collect();
+    let other_addresses: BTreeSet<IpAddr> = known_addresses(config)
+        .iter()
+        .map(SocketAddr::ip)
+        .filter(|ip| !own.contains(ip))
+        .collect();
     let expected_peers = other_addresses.len() + seed_names;
     let services = config.services.iter().map(|service| core::ServiceSettings {
         id: service.id,
         name: service.name.clone(),
-        backends: service.backends.iter().map(config::Backend::settings).collect(),
+        backends: service
+            .backends
+            .iter()
+            .map(config::Backend::settings)
+            .collect(),
         drain_timeout: service.drain_timeout,
         writers: writers(service),
         path_check: path_check_settings(service),
@@ -48,7 +68,8 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         version: env!("CARGO_PKG_VERSION").into(),
         sync_timeout: match (config.cluster.seeds.is_empty(), expected_peers) {
             (true, 0) if config.vips.is_empty() => Duration::ZERO,
-            // This node is the only seed, or there is none. Nodes that joined through it may have state that it does not have.
+            // This node is the only seed, or there is none. Nodes that joined through it may have
+            // state that it does not have.
             (_, 0) => SYNC_TIMEOUT / 2,
             _ => SYNC_TIMEOUT,
         },
@@ -58,21 +79,32 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
         small_cluster_peers: SMALL_CLUSTER_PEERS,
-        vips: config.vips.iter().map(|vip| vip.settings(&identity.name)).collect(),
+        vips: config
+            .vips
+            .iter()
+            .map(|vip| vip.settings(&identity.name))
+            .collect(),
         services: services.collect(),
         checks: checks.collect(),
     }
 }
 
-/// For a service with one writer: all backends that are no backups, and then each backup on its own, in the file's order.
+/// For a service with one writer: all backends that are no backups, and then each backup on its
+/// own, in the file's order.
 fn writers(service: &config::Service) -> Vec<Vec<BackendId>> {
     if !(service.close_when_backend_down && service.close_when_backend_returns) {
         return Vec::new();
     }
     let ids = |backup| {
-        service.backends.iter().filter(move |backend| backend.backup == backup).map(|backend| backend.id)
+        service
+            .backends
+            .iter()
+            .filter(move |backend| backend.backup == backup)
+            .map(|backend| backend.id)
     };
-    std::iter::once(ids(false).collect()).chain(ids(true).map(|id| vec![id])).collect()
+    std::iter::once(ids(false).collect())
+        .chain(ids(true).map(|id| vec![id]))
+        .collect()
 }
 
 pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheckSettings> {
@@ -80,6 +112,10 @@ pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheck
         listen: service.listen.clone(),
         listeners: service.listeners.clone(),
         is_forwarded: service.forward == Forward::Kernel,
-        weights: service.backends.iter().map(|backend| backend.weight).collect(),
+        weights: service
+            .backends
+            .iter()
+            .map(|backend| backend.weight)
+            .collect(),
     })
 }

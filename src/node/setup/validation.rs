@@ -1,6 +1,8 @@
-//! The checks of the configuration and of the files that it names. Start, reload, upgrade and the restart after a crash share them.
+//! The checks of the configuration and of the files that it names. Start, reload, upgrade and the
+//! restart after a crash share them.
 //!
-//! They change nothing. What can only be found out by doing it follows later, for example whether a listener can be opened.
+//! They change nothing. What can only be found out by doing it follows later, for example whether a
+//! listener can be opened.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -59,13 +61,19 @@ impl Running {
     pub(crate) fn new(node: &Node, ports: Ports) -> Self {
         let (config, node) = (&node.config, &node.identity.name);
         Self {
-            interfaces: config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect(),
+            interfaces: config
+                .vips
+                .iter()
+                .filter_map(|vip| vip.interface.on(node))
+                .cloned()
+                .collect(),
             ports,
             lacks_forwarding: missing_for(config, node).is_some(),
         }
     }
 
-    /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is bound.
+    /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is
+    /// bound.
     pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
         listener.transport == Transport::Udp && self.ports.contains(&listener.port())
     }
@@ -89,7 +97,11 @@ pub(crate) fn validate(
     let (digest, identity) = (config::digest(&config), find_node(&config)?);
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
-    let token = config.admin.token_file.as_deref().map(|path| admin::read_token(path, open(path)));
+    let token = config
+        .admin
+        .token_file
+        .as_deref()
+        .map(|path| admin::read_token(path, open(path)));
     let token = token.transpose()?.as_deref().map(Token::new);
     let certificate = Certificate::read(&config.admin, open)?;
     let interfaces = if config.cluster.witness.contains(&identity.name) {
@@ -100,16 +112,30 @@ pub(crate) fn validate(
     };
     chinthe_health::read_client_certificates(&mut config, open)?;
     check_forwarding(&config, &identity.name, before)?;
-    let check_ports =
-        |own: &Ports| listeners::configured(&config).try_for_each(|listener| listener.check_is_free(own));
+    let check_ports = |own: &Ports| {
+        listeners::configured(&config).try_for_each(|listener| listener.check_is_free(own))
+    };
     match before {
         Before::Stopped => check_ports(&Ports::new())?,
         // The node starts without the ports that another program has taken, and reports them.
         Before::Crashed => {}
         Before::Running(running) => check_ports(&running.ports)?,
     }
-    let node = Node { config: config.into(), identity, digest: config::hex(&digest[..8]) };
-    Ok(Valid { node, digest, files: files.digest(), lints, secrets, token, certificate, interfaces })
+    let node = Node {
+        config: config.into(),
+        identity,
+        digest: config::hex(&digest[..8]),
+    };
+    Ok(Valid {
+        node,
+        digest,
+        files: files.digest(),
+        lints,
+        secrets,
+        token,
+        certificate,
+        interfaces,
+    })
 }
 
 /// A witness votes on the VIPs. It has no services and no checks.
@@ -124,8 +150,9 @@ pub(crate) fn reduce_to_witness(config: &mut Config) {
 }
 
 fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec<String>, Failure> {
-    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)
-        .map_err(|error| Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(|error| {
+        Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`")
+    })?;
     let mut interfaces = Vec::new();
     for vip in &config.vips {
         let interface = config::interfaces::of_vip(vip, node)?;
@@ -137,9 +164,11 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
         // The guard adds the tunnel.
         let may_be_missing = is_in_use || vip.announce == config::Announce::Route;
         if !may_be_missing && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
-            let hint =
-                "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
-            return Err(Failure::new(format!("this machine has no interface `{interface}`"), hint));
+            let hint = "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
+            return Err(Failure::new(
+                format!("this machine has no interface `{interface}`"),
+                hint,
+            ));
         }
         if !is_in_use && !interfaces.contains(interface) {
             check_outside_vrf(interface)?;
@@ -149,12 +178,20 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
     Ok(interfaces)
 }
 
-/// A node that can't forward holds no VIP. A running one would lose its VIPs; one that starts waits for the setting and reports it.
+/// A node that can't forward holds no VIP. A running one would lose its VIPs; one that starts waits
+/// for the setting and reports it.
 fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
     match (before, missing_for(config, node)) {
-        (Before::Running(Running { lacks_forwarding: false, .. }), Some(Missing { reason, hint })) => {
-            Err(Failure::new(format!("the kernel does not forward connections: {reason}"), hint))
-        }
+        (
+            Before::Running(Running {
+                lacks_forwarding: false,
+                ..
+            }),
+            Some(Missing { reason, hint }),
+        ) => Err(Failure::new(
+            format!("the kernel does not forward connections: {reason}"),
+            hint,
+        )),
         _ => Ok(()),
     }
 }

@@ -7,7 +7,9 @@ use std::io;
 use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{InfoPortKind, LinkAttribute, LinkInfo, LinkMessage};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
+};
 
 use chinthe_config::Failure;
 
@@ -40,10 +42,18 @@ fn read_link(name: &str) -> io::Result<LinkMessage> {
     request.finalize();
     let mut bytes = vec![0; MAX_REPLY];
     request.serialize(&mut bytes[..request.buffer_len()]);
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     send(&socket, &bytes[..request.buffer_len()], SendFlags::empty())?;
     let (length, _) = recv(&socket, &mut *bytes, RecvFlags::DONTWAIT)?;
-    match NetlinkMessage::deserialize(&bytes[..length]).map_err(io::Error::other)?.payload {
+    match NetlinkMessage::deserialize(&bytes[..length])
+        .map_err(io::Error::other)?
+        .payload
+    {
         NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewLink(link)) => Ok(link),
         _ => Err(io::ErrorKind::NotFound.into()),
     }

@@ -1,4 +1,5 @@
-//! The life of the daemon's process: it opens what the node needs, gives up its privileges, starts the threads, and ends them.
+//! The life of the daemon's process: it opens what the node needs, gives up its privileges, starts
+//! the threads, and ends them.
 
 mod prepare;
 
@@ -57,16 +58,25 @@ pub struct RunOptions {
     pub log: log::Format,
 }
 
-/// Runs the daemon until it gets a signal to stop. Must be called before the process starts any thread.
+/// Runs the daemon until it gets a signal to stop. Must be called before the process starts any
+/// thread.
 pub fn run(options: &RunOptions) -> Result<(), RunError> {
     let (launcher, old_daemon) = Launcher::connect().map_err(|error| {
-        Failure::new(format!("no connection to the launcher: {error}"), "start the daemon with `chinthe run`")
+        Failure::new(
+            format!("no connection to the launcher: {error}"),
+            "start the daemon with `chinthe run`",
+        )
     })?;
     let mut old_daemon = old_daemon.map(Link::new);
-    match (run_daemon(options, Arc::new(launcher), &mut old_daemon), old_daemon) {
+    match (
+        run_daemon(options, Arc::new(launcher), &mut old_daemon),
+        old_daemon,
+    ) {
         // The old daemon reports it to the operator.
         (Err(error), Some(link)) => link
-            .send(&Message::Failed { report: ErrorReport::from(error).to_string() })
+            .send(&Message::Failed {
+                report: ErrorReport::from(error).to_string(),
+            })
             .map_err(|error| upgrade::failure(&error).into()),
         (outcome, _) => outcome,
     }
@@ -81,7 +91,9 @@ fn run_daemon(
     chinthe_proxy::raise_open_files_limit();
     chinthe_proxy::grow_descriptor_table();
     let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
-    let mut inherited = inherited.map_err(|error| upgrade::failure(&error))?.unwrap_or_default();
+    let mut inherited = inherited
+        .map_err(|error| upgrade::failure(&error))?
+        .unwrap_or_default();
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
     let (config, files) = (&valid.node.config, valid.files);
     let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
@@ -94,7 +106,8 @@ fn run_daemon(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
     }
-    // Only at the first start: the probes can load modules, and an upgrade or a crash has no time for that.
+    // Only at the first start: the probes can load modules, and an upgrade or a crash has no time
+    // for that.
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
@@ -104,28 +117,49 @@ fn run_daemon(
     }
     let (start_driver, driver) = mpsc::channel::<(Driver, _)>();
     let driver_user = user.clone();
-    let thread = std::thread::Builder::new().name("driver".into()).spawn(move || {
-        if let Err(error) = clock::set_realtime_priority(clock::DRIVER_PRIORITY) {
-            tracing::debug!(%error, "can't set a real-time priority");
-        }
-        driver_user.drop_privileges().map_err(|error| privileges_error(&error))?;
-        // Without a driver another thread could not start, and `run` returns the error.
-        Ok(driver.recv().map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
-    });
+    let thread = std::thread::Builder::new()
+        .name("driver".into())
+        .spawn(move || {
+            if let Err(error) = clock::set_realtime_priority(clock::DRIVER_PRIORITY) {
+                tracing::debug!(%error, "can't set a real-time priority");
+            }
+            driver_user
+                .drop_privileges()
+                .map_err(|error| privileges_error(&error))?;
+            // Without a driver another thread could not start, and `run` returns the error.
+            Ok(driver
+                .recv()
+                .map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
+        });
     let thread = thread.map_err(|error| thread_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
-    let (name, tracing) = (prepared.node.identity.name.clone(), prepared.tracing.clone());
+    let (name, tracing) = (
+        prepared.node.identity.name.clone(),
+        prepared.tracing.clone(),
+    );
     if let Some(tracing) = &tracing {
         log.export_spans(tracing);
     }
     if old_daemon.is_none() {
-        let Node { config, identity, digest } = &prepared.node;
+        let Node {
+            config,
+            identity,
+            digest,
+        } = &prepared.node;
         let (cluster, address) = (&config.cluster.name, &identity.address.to_string());
-        Event::NodeStarted { node: &name, version: telemetry::VERSION, cluster, address, config: digest }
-            .emit();
+        Event::NodeStarted {
+            node: &name,
+            version: telemetry::VERSION,
+            cluster,
+            address,
+            config: digest,
+        }
+        .emit();
     }
     // The workers of a new daemon get their listeners when it takes over.
-    let listeners = old_daemon.is_some().then(|| std::mem::take(&mut prepared.opened));
+    let listeners = old_daemon
+        .is_some()
+        .then(|| std::mem::take(&mut prepared.opened));
     let restored = has_crashed.then_some(files);
     let (driver, background) = assemble(prepared, options, &log, events, launcher, restored)
         .map_err(|error| thread_error(&error))?;
@@ -134,15 +168,19 @@ fn run_daemon(
     if old_daemon.is_none() {
         driver.launcher.keep_files(files);
     }
-    let inheritance = old_daemon.take().zip(listeners).map(|(link, listeners)| Inheritance {
-        link,
-        sockets: inherited.sockets,
-        listeners,
-        files,
-    });
+    let inheritance = old_daemon
+        .take()
+        .zip(listeners)
+        .map(|(link, listeners)| Inheritance {
+            link,
+            sockets: inherited.sockets,
+            listeners,
+            files,
+        });
     // Fails if the thread has kept its privileges. Then it has ended with that error.
     let _ = start_driver.send((driver, inheritance));
-    // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts another daemon.
+    // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts
+    // another daemon.
     let end = thread.join().unwrap_or_else(|_| std::process::abort());
     let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
 
@@ -153,12 +191,14 @@ fn run_daemon(
             drop(background);
             error.map_or(Ok(()), Err)
         }
-        End::Replaced(replaced) => replaced.finish_connections(&proxy, background).map_err(|_| {
-            Failure::new(
-                "an old daemon cuts its connections, because the new one has ended",
-                "the log shows why",
-            )
-        }),
+        End::Replaced(replaced) => replaced
+            .finish_connections(&proxy, background)
+            .map_err(|_| {
+                Failure::new(
+                    "an old daemon cuts its connections, because the new one has ended",
+                    "the log shows why",
+                )
+            }),
         End::Unused => Ok(()),
     };
     drop(proxy);
@@ -175,7 +215,10 @@ fn run_daemon(
 fn user_error(config: &Config, error: &io::Error) -> Failure {
     let name = config.user.as_deref().unwrap_or("nobody");
     let message = format!("`user`: can't find the user `{name}`: {error}");
-    Failure::new(message, format!("`useradd --system --no-create-home {name}` creates it"))
+    Failure::new(
+        message,
+        format!("`useradd --system --no-create-home {name}` creates it"),
+    )
 }
 
 /// Lets the remaining connections finish.
@@ -189,7 +232,8 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     }
 }
 
-/// Starts all threads except the driver's. `restored` are the files with which the daemon starts after a crash.
+/// Starts all threads except the driver's. `restored` are the files with which the daemon starts
+/// after a crash.
 fn assemble(
     prepared: Prepared,
     options: &RunOptions,
@@ -198,20 +242,47 @@ fn assemble(
     launcher: Arc<Launcher>,
     restored: Option<FilesDigest>,
 ) -> io::Result<(Driver, Background)> {
-    let Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip, tracing } =
-        prepared;
-    let (Node { config, identity, .. }, (admin, admin_listeners)) = (&node, admin);
+    let Prepared {
+        node,
+        digest,
+        core,
+        peers,
+        guard,
+        opened,
+        failures,
+        admin,
+        token,
+        gossip,
+        tracing,
+    } = prepared;
+    let (
+        Node {
+            config, identity, ..
+        },
+        (admin, admin_listeners),
+    ) = (&node, admin);
     let (inbox_sender, inbox) = inbox()?;
 
     let sender = inbox_sender.clone();
     let report = move |report| sender.send(Notification::Proxy(report));
-    let connections =
-        connection_log::start(config.syslog, config.facility, &identity.name, log.lines.clone())?;
+    let connections = connection_log::start(
+        config.syslog,
+        config.facility,
+        &identity.name,
+        log.lines.clone(),
+    )?;
     let log_connection = move |record| connections.add(record);
     let mut listeners = ProxyListeners::new(config, failures);
-    let sockets = listeners.reconcile(opened, count_workers(&config.proxy), |_| false).opened;
-    let proxy =
-        Proxy::start(Plan::new(&config.services), sockets, config.proxy.clone(), report, log_connection)?;
+    let sockets = listeners
+        .reconcile(opened, count_workers(&config.proxy), |_| false)
+        .opened;
+    let proxy = Proxy::start(
+        Plan::new(&config.services),
+        sockets,
+        config.proxy.clone(),
+        report,
+        log_connection,
+    )?;
     let forwarding = Forwarding::new(guard.instance.number());
     let services = Services::new(proxy, listeners, forwarding);
 
@@ -225,9 +296,21 @@ fn assemble(
     let health = Health::new(HealthChecks::start(report)?, config);
 
     let (history, store_events) = EventHistory::new(events);
-    let (metrics, summaries) = (Metrics::new(config, &config::hex(&digest)), watch::Sender::default());
-    let report = Reporter::start(&node, metrics, history, tracing.clone(), summaries.subscribe())?;
-    let observer = Arc::new(Observer::new(report.status.subscribe(), Arc::downgrade(&services.proxy)));
+    let (metrics, summaries) = (
+        Metrics::new(config, &config::hex(&digest)),
+        watch::Sender::default(),
+    );
+    let report = Reporter::start(
+        &node,
+        metrics,
+        history,
+        tracing.clone(),
+        summaries.subscribe(),
+    )?;
+    let observer = Arc::new(Observer::new(
+        report.status.subscribe(),
+        Arc::downgrade(&services.proxy),
+    ));
     let reload_requests = background::reload_requests();
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),
@@ -244,7 +327,12 @@ fn assemble(
     let background = Background::start(Tasks {
         restored,
         admin: admin_listeners,
-        sources: admin::Sources { daemon: Box::new(daemon), events: report.events.log.clone(), token, names },
+        sources: admin::Sources {
+            daemon: Box::new(daemon),
+            events: report.events.log.clone(),
+            token,
+            names,
+        },
         store_events: Box::pin(store_events),
         observer,
         summaries,

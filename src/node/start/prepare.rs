@@ -1,7 +1,7 @@
 //! Start of the node: from the configuration file to open sockets and a running guard.
 //!
-//! Everything that can fail on a wrongly configured machine happens here. The guard comes last, because it is the first
-//! to change the network.
+//! Everything that can fail on a wrongly configured machine happens here. The guard comes last,
+//! because it is the first to change the network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,8 +45,8 @@ pub(super) struct Prepared {
     pub(super) tracing: Option<Tracing>,
 }
 
-/// Reads and validates the files with which this daemon starts. The flag is true after a crash: then they are those of the last
-/// daemon, not those on the disk.
+/// Reads and validates the files with which this daemon starts. The flag is true after a crash:
+/// then they are those of the last daemon, not those on the disk.
 pub(super) fn read(
     options: &RunOptions,
     launcher: &Launcher,
@@ -55,28 +55,53 @@ pub(super) fn read(
     let (files, before) = if let Some(old) = &inherited.predecessor {
         // The launcher can be an earlier version, which doesn't understand the file.
         (Files::read(&options.config), Before::Running(&old.running))
-    } else if let Some(files) = launcher.working_files().map_err(|error| launcher_error(&error))? {
+    } else if let Some(files) = launcher
+        .working_files()
+        .map_err(|error| launcher_error(&error))?
+    {
         (files, Before::Crashed)
     } else {
-        (launcher.read_files().map_err(|error| launcher_error(&error))?, Before::Stopped)
+        (
+            launcher
+                .read_files()
+                .map_err(|error| launcher_error(&error))?,
+            Before::Stopped,
+        )
     };
-    let valid = validate(&files, |config| identify(config, options.node.as_deref(), inherited), before)?;
+    let valid = validate(
+        &files,
+        |config| identify(config, options.node.as_deref(), inherited),
+        before,
+    )?;
     Ok((valid, matches!(before, Before::Crashed)))
 }
 
 /// `node` is the node's name, if the operator has chosen one.
-fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, Failure> {
+fn identify(
+    config: &Config,
+    node: Option<&str>,
+    inherited: &Inherited,
+) -> Result<Identity, Failure> {
     let identity = config::identify(config, node, &ThisHost)?;
-    match inherited.predecessor.as_ref().map(|old| &old.node).filter(|running| **running != identity.name) {
+    match inherited
+        .predecessor
+        .as_ref()
+        .map(|old| &old.node)
+        .filter(|running| **running != identity.name)
+    {
         None => Ok(identity),
         Some(running) => Err(Failure::new(
-            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name),
+            format!(
+                "the name of a running node cannot change: `{running}` would become `{}`",
+                identity.name
+            ),
             "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
         )),
     }
 }
 
-/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for clients.
+/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for
+/// clients.
 pub(super) fn prepare(
     valid: Valid,
     launcher: &Arc<Launcher>,
@@ -84,8 +109,18 @@ pub(super) fn prepare(
     inherited: &mut Inherited,
     has_crashed: bool,
 ) -> Result<Prepared, Failure> {
-    let Valid { node, digest, secrets, token, certificate, interfaces, .. } = valid;
-    let Node { config, identity, .. } = &node;
+    let Valid {
+        node,
+        digest,
+        secrets,
+        token,
+        certificate,
+        interfaces,
+        ..
+    } = valid;
+    let Node {
+        config, identity, ..
+    } = &node;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
     keyring.replace(secrets.iter().map(Secret::as_bytes));
     // It has threads that talk to the collector.
@@ -93,7 +128,8 @@ pub(super) fn prepare(
     let tracing = tracing.map_err(|error| privileges_error(&error))??;
 
     if let Some(name) = &config.proxy.congestion_control {
-        proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
+        proxy::check_congestion_control(name)
+            .map_err(|error| congestion_control_error(name, &error))?;
     }
     let own = peers::Identity {
         name: identity.name.clone(),
@@ -103,8 +139,11 @@ pub(super) fn prepare(
         incarnation: Incarnation(random()),
         cookies: random(),
     };
-    let mut peers =
-        Peers::open(&own, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)))?;
+    let mut peers = Peers::open(
+        &own,
+        &interfaces,
+        inherited.sockets.take(&Purpose::Peers(identity.address)),
+    )?;
     peers.add_configured(known_addresses(config));
     let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
 
@@ -115,34 +154,69 @@ pub(super) fn prepare(
         .and_then(Instance::inherit)
         .unwrap_or_else(Instance::claim);
     let needs_privileges = !interfaces.is_empty();
-    let mut guard =
-        GuardSupervisor::new(config, interfaces, identity, keyring, &core, Arc::clone(launcher), instance);
+    let mut guard = GuardSupervisor::new(
+        config,
+        interfaces,
+        identity,
+        keyring,
+        &core,
+        Arc::clone(launcher),
+        instance,
+    );
     let (opened, mut failures) = if inherited.predecessor.is_none() {
         guard.start(&mut core).map_err(guard_error)?;
-        listeners::open_free(listeners::configured(config), &Ports::new(), &config.proxy, launcher)
+        listeners::open_free(
+            listeners::configured(config),
+            &Ports::new(),
+            &config.proxy,
+            launcher,
+        )
     } else if needs_privileges && !can_change_network() {
         return Err(Failure::new(
             "the new daemon can't change addresses",
             "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
         ));
     } else {
-        (inherited.service_listeners(config, launcher)?, Failures::new())
+        (
+            inherited.service_listeners(config, launcher)?,
+            Failures::new(),
+        )
     };
     if !has_crashed && let Some((_, failure)) = failures.pop_first() {
         return Err(failure);
     }
-    Ok(Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip: own, tracing })
+    Ok(Prepared {
+        node,
+        digest,
+        core,
+        peers,
+        guard,
+        opened,
+        failures,
+        admin,
+        token,
+        gossip: own,
+        tracing,
+    })
 }
 
 fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
     let hint = if error.kind() == io::ErrorKind::PermissionDenied {
-        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN".to_owned()
+        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN"
+            .to_owned()
     } else {
-        let available = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
+        let available =
+            std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
         let available = available.unwrap_or_default();
-        format!("available are: {}; `modprobe tcp_{name}` may add it", available.trim())
+        format!(
+            "available are: {}; `modprobe tcp_{name}` may add it",
+            available.trim()
+        )
     };
-    Failure::new(format!("can't use the congestion control `{name}`: {error}"), hint)
+    Failure::new(
+        format!("can't use the congestion control `{name}`: {error}"),
+        hint,
+    )
 }
 
 /// The daemon could not give up its privileges.
@@ -157,7 +231,10 @@ fn guard_error(error: GuardError) -> Failure {
     match error {
         GuardError::Refused { error, hint } => Failure::new(error, hint),
         error @ (GuardError::Ended | GuardError::Hung | GuardError::Unreachable(_)) => {
-            Failure::new(error, "run `chinthe` as root, and check that its program file is executable")
+            Failure::new(
+                error,
+                "run `chinthe` as root, and check that its program file is executable",
+            )
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The listeners of the admin server. That of `admin.node_port` follows reloads and changes of this node's address.
+//! The listeners of the admin server. That of `admin.node_port` follows reloads and changes of this
+//! node's address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -23,8 +24,8 @@ pub(crate) struct AdminListeners {
 }
 
 impl AdminListeners {
-    /// Opens or inherits the listeners. After a crash the node runs without those that it can't open: another user may have taken
-    /// one in the meantime.
+    /// Opens or inherits the listeners. After a crash the node runs without those that it can't
+    /// open: another user may have taken one in the meantime.
     pub(crate) fn open(
         node: &Node,
         certificate: Option<Certificate>,
@@ -62,25 +63,38 @@ impl AdminListeners {
             match old.map_or_else(|| admin::bind_socket(path, user.ids()), Ok) {
                 Ok(socket) => {
                     let listener = listeners.socket.insert(socket);
-                    copies.add_copy(purpose, listener).map_err(|error| thread_error(&error))?;
+                    copies
+                        .add_copy(purpose, listener)
+                        .map_err(|error| thread_error(&error))?;
                 }
                 Err(in_use @ BindError::SocketInUse(_)) => tracing::warn!("{in_use}"),
                 Err(BindError::Other(failure)) => refuse_or_warn(failure)?,
             }
         }
         let mut node_port = NodeListener::new(&config.admin, node.identity.address, certificate);
-        if let Some(NodeListener { address, socket, .. }) = &mut node_port {
+        if let Some(NodeListener {
+            address, socket, ..
+        }) = &mut node_port
+        {
             let old_port = inherited.predecessor.as_ref().and_then(|old| old.node_port);
             match inherited.admin_listener(*address) {
                 Ok(opened) => *socket = Arc::new(opened.into()),
-                // The node has worked with this port before. The admin server tries until it is free again.
+                // The node has worked with this port before. The admin server tries until it is
+                // free again.
                 Err(_) if has_crashed || old_port == Some(address.port()) => {}
                 Err(error) => return Err(listener_error(*address, &error)),
             }
         }
         let node_port = watch::Sender::new(node_port);
         listeners.node = Some(node_port.subscribe());
-        Ok((Self { node_port, copies, pause: watch::Sender::new(true) }, listeners))
+        Ok((
+            Self {
+                node_port,
+                copies,
+                pause: watch::Sender::new(true),
+            },
+            listeners,
+        ))
     }
 
     /// Keeps the socket of `node_port` if its address stays.
@@ -107,7 +121,9 @@ impl AdminListeners {
     /// Copies of all listeners, for a new daemon.
     pub(crate) fn copy_sockets(&self) -> io::Result<Sockets> {
         let mut sockets = Sockets::default();
-        self.copies.iter().try_for_each(|(purpose, socket)| sockets.add_copy(purpose.clone(), socket))?;
+        self.copies
+            .iter()
+            .try_for_each(|(purpose, socket)| sockets.add_copy(purpose.clone(), socket))?;
         if let Some(listener) = &*self.node_port.borrow()
             && let Some(socket) = listener.socket.get()
         {
@@ -118,17 +134,36 @@ impl AdminListeners {
 }
 
 /// Checks that the port is free, unless the running configuration `before` uses it.
-pub(crate) fn check_node_port_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Result<(), Failure> {
-    let address_of = |admin: &Admin| admin.node_port.as_ref().map(|own| SocketAddr::new(node, own.port));
-    let Some(address) = address_of(admin) else { return Ok(()) };
+pub(crate) fn check_node_port_is_free(
+    before: &Admin,
+    admin: &Admin,
+    node: IpAddr,
+) -> Result<(), Failure> {
+    let address_of = |admin: &Admin| {
+        admin
+            .node_port
+            .as_ref()
+            .map(|own| SocketAddr::new(node, own.port))
+    };
+    let Some(address) = address_of(admin) else {
+        return Ok(());
+    };
     let covers = |listen: SocketAddr| listen.port() == address.port() && !listen.ip().is_loopback();
     if address_of(before) == Some(address) || before.listen.is_some_and(covers) {
         return Ok(());
     }
-    TcpListener::bind(address).map(drop).map_err(|error| listener_error(address, &error))
+    TcpListener::bind(address)
+        .map(drop)
+        .map_err(|error| listener_error(address, &error))
 }
 
 fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
-    let hint = format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port());
-    Failure::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
+    let hint = format!(
+        "`ss -ltnp 'sport = :{}'` shows the program that uses it",
+        address.port()
+    );
+    Failure::new(
+        format!("`admin.node_port`: cannot listen on {address}: {error}"),
+        hint,
+    )
 }

@@ -1,4 +1,5 @@
-//! The old daemon's side of a replacement, from the start of the new daemon until it accepts the state.
+//! The old daemon's side of a replacement, from the start of the new daemon until it accepts the
+//! state.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -35,7 +36,10 @@ pub(crate) struct Requester {
 #[derive(Debug)]
 pub(crate) enum Reason {
     /// `changed` has the changes of a reload; `None` for an upgrade.
-    Replace { changed: Option<Vec<String>>, requester: Requester },
+    Replace {
+        changed: Option<Vec<String>>,
+        requester: Requester,
+    },
     /// Only to check that it can. The answer is the digest of its configuration.
     Trial(oneshot::Sender<Result<String, ErrorReport>>),
 }
@@ -65,11 +69,20 @@ impl Attempt {
     }
 
     /// The new daemon, if it waits for the state. Never blocks.
-    pub(crate) fn ready_daemon(&mut self, now: Time) -> Result<Option<&mut NewDaemon>, ErrorReport> {
+    pub(crate) fn ready_daemon(
+        &mut self,
+        now: Time,
+    ) -> Result<Option<&mut NewDaemon>, ErrorReport> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
-            self.new = Some(thread.join().map_err(|_| failure(&io::Error::other("a thread has panicked")))??);
+            self.new = Some(
+                thread
+                    .join()
+                    .map_err(|_| failure(&io::Error::other("a thread has panicked")))??,
+            );
         }
-        let Some(new) = &mut self.new else { return Ok(None) };
+        let Some(new) = &mut self.new else {
+            return Ok(None);
+        };
         if new.is_late {
             match new.link.receive(Time::ZERO) {
                 Ok(_) if now < self.deadline => new.is_late = false,
@@ -96,8 +109,8 @@ pub(crate) struct NewDaemon {
 }
 
 impl NewDaemon {
-    /// Starts a daemon, and passes `sockets` and the proxy's `listeners` on. With `upgrade` it is the installed program.
-    /// The thread ends when the daemon is ready.
+    /// Starts a daemon, and passes `sockets` and the proxy's `listeners` on. With `upgrade` it is
+    /// the installed program. The thread ends when the daemon is ready.
     pub(crate) fn start(
         launcher: Arc<Launcher>,
         upgrade: bool,
@@ -111,12 +124,23 @@ impl NewDaemon {
                 let listener = match listeners.recv_timeout(deadline.since(clock::now())) {
                     Ok(listener) => listener?,
                     Err(RecvTimeoutError::Disconnected) => break,
-                    Err(RecvTimeoutError::Timeout) => return Err(io::Error::other("a proxy worker hangs")),
+                    Err(RecvTimeoutError::Timeout) => {
+                        return Err(io::Error::other("a proxy worker hangs"));
+                    }
                 };
-                let transport =
-                    if listener.r#type()? == Type::DGRAM { Transport::Udp } else { Transport::Tcp };
-                let address = listener.local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidData)?;
-                sockets.add(Purpose::Service(transport, address), OwnedFd::from(listener));
+                let transport = if listener.r#type()? == Type::DGRAM {
+                    Transport::Udp
+                } else {
+                    Transport::Tcp
+                };
+                let address = listener
+                    .local_addr()?
+                    .as_socket()
+                    .ok_or(io::ErrorKind::InvalidData)?;
+                sockets.add(
+                    Purpose::Service(transport, address),
+                    OwnedFd::from(listener),
+                );
             }
             let (mut link, socket) = Link::pair()?;
             launcher.start_new_daemon(upgrade, socket.as_fd())?;
@@ -129,9 +153,13 @@ impl NewDaemon {
         };
         thread::Builder::new().name("upgrade".into()).spawn(|| {
             match start().map_err(|error| failure(&error))? {
-                (Message::Ready { version, config }, link) => {
-                    Ok(Self { link, version, config, next_offer: FIRST_OFFER, is_late: false })
-                }
+                (Message::Ready { version, config }, link) => Ok(Self {
+                    link,
+                    version,
+                    config,
+                    next_offer: FIRST_OFFER,
+                    is_late: false,
+                }),
                 (Message::Failed { report }, _) => Err(ErrorReport::from_lines(&report)),
                 _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
             }
@@ -143,7 +171,8 @@ impl NewDaemon {
         changed.unwrap_or_else(|| vec![format!("version {VERSION} to {}", self.version)])
     }
 
-    /// Offers the state that was saved at `saved_at`, for at most `limit`. True if the new daemon has accepted it.
+    /// Offers the state that was saved at `saved_at`, for at most `limit`. True if the new daemon
+    /// has accepted it.
     pub(crate) fn offer(
         &mut self,
         state: &impl Serialize,

@@ -1,4 +1,5 @@
-//! What a new daemon gets for its start, and its listeners: the inherited ones, and those that its configuration adds.
+//! What a new daemon gets for its start, and its listeners: the inherited ones, and those that its
+//! configuration adds.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -30,7 +31,10 @@ impl Inherited {
                 (Message::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),
                 (Message::Prepare(mut predecessor), _) => {
                     predecessor.running.ports = sockets.service_ports();
-                    return Ok(Self { sockets, predecessor: Some(predecessor) });
+                    return Ok(Self {
+                        sockets,
+                        predecessor: Some(predecessor),
+                    });
                 }
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
@@ -41,7 +45,8 @@ impl Inherited {
         self.predecessor.as_ref().is_some_and(|old| old.is_trial)
     }
 
-    /// The proxy's listeners. New ones don't listen yet: their clients would be lost if this daemon failed.
+    /// The proxy's listeners. New ones don't listen yet: their clients would be lost if this daemon
+    /// failed.
     pub(crate) fn service_listeners(
         &mut self,
         config: &Config,
@@ -57,11 +62,13 @@ impl Inherited {
                 continue;
             }
             let purpose = Purpose::Service(listener.transport, listener.address);
-            let mut sockets: Vec<Socket> = std::iter::from_fn(|| self.sockets.take(&purpose)).collect();
+            let mut sockets: Vec<Socket> =
+                std::iter::from_fn(|| self.sockets.take(&purpose)).collect();
             if sockets.is_empty() {
                 sockets = listener.open(&config.proxy, launcher, false)?;
             } else if listener.transport == Transport::Tcp {
-                // Not for UDP: another socket beside the inherited ones would take datagrams from the old daemon at once.
+                // Not for UDP: another socket beside the inherited ones would take datagrams from
+                // the old daemon at once.
                 self.adapt(&mut sockets, listener, &config.proxy, launcher)
                     .map_err(|error| listener.error(&error))?;
             }
@@ -92,15 +99,19 @@ impl Inherited {
         Ok(())
     }
 
-    /// A listener of the admin server, also if the old daemon has the same port at an address that includes this one.
+    /// A listener of the admin server, also if the old daemon has the same port at an address that
+    /// includes this one.
     pub(crate) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
         if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
             return Ok(listener);
         }
-        let has_port =
-            |purpose: &Purpose| matches!(purpose, Purpose::Admin(old) if old.port() == address.port());
-        let old: Vec<_> =
-            self.sockets.iter().filter(|(purpose, _)| has_port(purpose)).map(|(_, socket)| socket).collect();
+        let has_port = |purpose: &Purpose| matches!(purpose, Purpose::Admin(old) if old.port() == address.port());
+        let old: Vec<_> = self
+            .sockets
+            .iter()
+            .filter(|(purpose, _)| has_port(purpose))
+            .map(|(_, socket)| socket)
+            .collect();
         match admin::bind_tcp(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && !old.is_empty() => {
                 listen_beside(address, &old).map_err(|_| error)
@@ -112,13 +123,22 @@ impl Inherited {
 
 /// Lets the sockets share their port for a moment.
 fn listen_beside(address: SocketAddr, others: &[BorrowedFd<'_>]) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        None,
+    )?;
     socket.set_reuse_address(true)?;
     let share = |is_shared| {
-        others.iter().chain([&socket.as_fd()]).try_for_each(|socket| set_socket_reuseport(socket, is_shared))
+        others
+            .iter()
+            .chain([&socket.as_fd()])
+            .try_for_each(|socket| set_socket_reuseport(socket, is_shared))
     };
     share(true)?;
-    let result = socket.bind(&address.into()).and_then(|()| socket.listen(libc::SOMAXCONN));
+    let result = socket
+        .bind(&address.into())
+        .and_then(|()| socket.listen(libc::SOMAXCONN));
     share(false)?;
     result.map(|()| socket.into())
 }

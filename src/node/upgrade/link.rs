@@ -42,7 +42,8 @@ pub(crate) enum Message {
     Failed {
         report: String,
     },
-    /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by shutting it down.
+    /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by
+    /// shutting it down.
     Offer,
     /// A file with the state is attached, because it can be larger than a packet.
     State,
@@ -53,11 +54,13 @@ pub(crate) enum Message {
     },
     /// The open connections of an old daemon, counted by service and backend.
     Connections(Vec<(ServiceId, BackendId, u64)>),
-    /// For an old daemon: close the connections to these backends, which are down or replaced. Each has the id of its service.
+    /// For an old daemon: close the connections to these backends, which are down or replaced. Each
+    /// has the id of its service.
     Close(Vec<(ServiceId, SocketAddr)>),
     /// For an old daemon: the addresses of each service that are neither down nor removed.
     Alive(Vec<(ServiceId, Vec<SocketAddr>)>),
-    /// For an old daemon: cut the connections through these addresses, which this machine no longer has.
+    /// For an old daemon: cut the connections through these addresses, which this machine no longer
+    /// has.
     Abandon(Vec<IpAddr>),
     /// For an old daemon: close the UDP listeners, which it keeps for answers.
     CloseUdpListeners,
@@ -97,8 +100,8 @@ impl Link {
         }
     }
 
-    /// Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other daemon has ended. Skips the messages that only
-    /// another version has.
+    /// Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other daemon has ended.
+    /// Skips the messages that only another version has.
     pub(crate) fn receive(&mut self, deadline: Time) -> io::Result<(Message, Option<OwnedFd>)> {
         loop {
             match self.0.receive::<String>()? {
@@ -113,10 +116,15 @@ impl Link {
         }
     }
 
-    /// Offers the state until `deadline`. True if, and only if, [`accept_state`](Self::accept_state) returns it.
+    /// Offers the state until `deadline`. True if, and only if,
+    /// [`accept_state`](Self::accept_state) returns it.
     pub(super) fn offer_state(&self, state: &impl Serialize, deadline: Time) -> io::Result<bool> {
         let (mut offer, socket) = Self::pair()?;
-        offer.send_until(&Message::State, Some(to_memory_file(state)?.as_fd()), deadline)?;
+        offer.send_until(
+            &Message::State,
+            Some(to_memory_file(state)?.as_fd()),
+            deadline,
+        )?;
         self.send_until(&Message::Offer, Some(socket.as_fd()), deadline)?;
         drop(socket);
         let answer = offer.receive(deadline).or_else(|_| {
@@ -127,13 +135,19 @@ impl Link {
         Ok(matches!(answer, Ok((Message::Accepted, _))))
     }
 
-    /// Waits for an offer. `None` if the old daemon has withdrawn it. After `Some` the old daemon does not continue.
-    pub(crate) fn accept_state<T: DeserializeOwned>(&mut self, deadline: Time) -> io::Result<Option<T>> {
+    /// Waits for an offer. `None` if the old daemon has withdrawn it. After `Some` the old daemon
+    /// does not continue.
+    pub(crate) fn accept_state<T: DeserializeOwned>(
+        &mut self,
+        deadline: Time,
+    ) -> io::Result<Option<T>> {
         let (Message::Offer, Some(socket)) = self.receive(deadline)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let mut offer = Self::new(socket);
-        let Ok((Message::State, Some(file))) = offer.receive(deadline) else { return Ok(None) };
+        let Ok((Message::State, Some(file))) = offer.receive(deadline) else {
+            return Ok(None);
+        };
         let state = from_memory_file(file.into())?;
         Ok(offer.send(&Message::Accepted).is_ok().then_some(state))
     }
@@ -143,7 +157,10 @@ impl Link {
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
+        let timeout = Timespec {
+            tv_sec: left.as_secs() as i64,
+            tv_nsec: left.subsec_nanos().into(),
+        };
         // After a signal the caller tries again.
         let _ = poll(&mut [PollFd::new(&self.0, event)], Some(&timeout));
         Ok(())
@@ -175,12 +192,20 @@ mod tests {
     #[test]
     fn messages_and_fields_of_a_later_version_are_ignored() {
         let (old, new) = Link::pair().unwrap();
-        for text in [r#""Later""#, r#"{"Running":{"has_forwarder":true,"later":1}}"#] {
+        for text in [
+            r#""Later""#,
+            r#"{"Running":{"has_forwarder":true,"later":1}}"#,
+        ] {
             old.0.send(&text, None).unwrap();
         }
         assert!(matches!(
             Link::new(new).receive(Time::ZERO),
-            Ok((Message::Running { has_forwarder: true }, None))
+            Ok((
+                Message::Running {
+                    has_forwarder: true
+                },
+                None
+            ))
         ));
     }
 }

@@ -1,4 +1,5 @@
-//! The replacement of the daemon by a new one: for an upgrade, and for a reload with options that only a start applies.
+//! The replacement of the daemon by a new one: for an upgrade, and for a reload with options that
+//! only a start applies.
 //!
 //! ```text
 //!   old daemon                                    new daemon
@@ -11,13 +12,15 @@
 //!   ends with its last connection
 //! ```
 //!
-//! The new daemon sends nothing to the network before `Accepted`. If it fails until then, the old one continues. The other
-//! nodes see the same incarnation, terms and grants before and after.
+//! The new daemon sends nothing to the network before `Accepted`. If it fails until then, the old
+//! one continues. The other nodes see the same incarnation, terms and grants before and after.
 //!
-//! Between its `State` and the answer, the old daemon must decide nothing: the state would be out of date, and both daemons would use
-//! the same sequence numbers. So an offer lasts only some milliseconds. Only a daemon that has shown that it runs gets a longer one.
+//! Between its `State` and the answer, the old daemon must decide nothing: the state would be out
+//! of date, and both daemons would use the same sequence numbers. So an offer lasts only some
+//! milliseconds. Only a daemon that has shown that it runs gets a longer one.
 //!
-//! The two daemons can be adjacent versions. So the messages are JSON, and a new field needs a default.
+//! The two daemons can be adjacent versions. So the messages are JSON, and a new field needs a
+//! default.
 
 mod admin_listeners;
 mod attempt;

@@ -1,4 +1,5 @@
-//! Daemons that were replaced and finish their open connections: their own side, and that of the running daemon.
+//! Daemons that were replaced and finish their open connections: their own side, and that of the
+//! running daemon.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use chinthe_proxy::{Forwarded, Pools, Proxy};
 const MAX_OLD_DAEMONS: usize = 32;
 /// How often an old daemon reports its connections.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// How long an old daemon continues the admin requests that it has accepted. One of them asked for the upgrade.
+/// How long an old daemon continues the admin requests that it has accepted. One of them asked for
+/// the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
 /// The old daemons, as the running one sees them. They cut their connections if this is dropped.
@@ -32,12 +34,17 @@ struct OldDaemon {
 
 impl OldDaemons {
     pub(crate) fn add(&mut self, link: Link) {
-        self.daemons.push(OldDaemon { link, connections: Vec::new() });
+        self.daemons.push(OldDaemon {
+            link,
+            connections: Vec::new(),
+        });
         self.read_at = Time::ZERO;
     }
 
     pub(crate) fn copy_links(&self, to: &mut Sockets) -> io::Result<()> {
-        self.daemons.iter().try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
+        self.daemons
+            .iter()
+            .try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -64,8 +71,14 @@ impl OldDaemons {
 
     /// The open connections of all old daemons. A daemon that still runs counts as at least one.
     pub(crate) fn connections(&self) -> u64 {
-        let of_one =
-            |daemon: &OldDaemon| daemon.connections.iter().map(|(_, _, open)| open).sum::<u64>().max(1);
+        let of_one = |daemon: &OldDaemon| {
+            daemon
+                .connections
+                .iter()
+                .map(|(_, _, open)| open)
+                .sum::<u64>()
+                .max(1)
+        };
         self.daemons.iter().map(of_one).sum()
     }
 
@@ -79,11 +92,18 @@ impl OldDaemons {
 
     /// Applies `when_backend_down` and `when_backend_returns` to their connections.
     pub(crate) fn set_pools(&self, pools: &Pools) {
-        let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
+        let closed = pools
+            .iter()
+            .flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
         self.send(&Message::Close(closed.collect()));
         // An unchecked backend may have a name that is not resolved yet.
         if !self.daemons.is_empty() && !pools.values().any(|pool| pool.has_unchecked) {
-            self.send(&Message::Alive(pools.iter().map(|(id, pool)| (*id, pool.alive.clone())).collect()));
+            self.send(&Message::Alive(
+                pools
+                    .iter()
+                    .map(|(id, pool)| (*id, pool.alive.clone()))
+                    .collect(),
+            ));
         }
     }
 
@@ -92,7 +112,8 @@ impl OldDaemons {
         self.send(&Message::Abandon(addresses.to_vec()));
     }
 
-    /// For a daemon that closes a UDP listener, or stops. Their copies would keep the port and take datagrams that no process reads.
+    /// For a daemon that closes a UDP listener, or stops. Their copies would keep the port and take
+    /// datagrams that no process reads.
     pub(crate) fn close_udp_listeners(&self) {
         self.send(&Message::CloseUdpListeners);
     }
@@ -115,13 +136,21 @@ pub(crate) struct Replaced {
 }
 
 impl Replaced {
-    /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the running daemon has ended before.
-    /// `background` is dropped when the admin server has had its time.
-    pub(crate) fn finish_connections(mut self, proxy: &Proxy, background: impl Sized) -> io::Result<()> {
+    /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the
+    /// running daemon has ended before. `background` is dropped when the admin server has had its
+    /// time.
+    pub(crate) fn finish_connections(
+        mut self,
+        proxy: &Proxy,
+        background: impl Sized,
+    ) -> io::Result<()> {
         let (since, mut needed_at_first) = (clock::now(), Some((background, self.guard.take())));
         loop {
             let (counters, now) = (proxy.counters(), clock::now());
-            for service in self.services.extract_if(.., |service| now.since(since) >= service.drain_timeout) {
+            for service in self
+                .services
+                .extract_if(.., |service| now.since(since) >= service.drain_timeout)
+            {
                 proxy.cut_connections(service.id);
             }
             if now.since(since) >= ADMIN_TIME {
@@ -133,7 +162,10 @@ impl Replaced {
             let mut connections = Vec::new();
             for service in &self.services {
                 for backend in service.backends.iter().map(|backend| backend.id) {
-                    let open = counters.backends.get(&backend).map_or(0, |counters| counters.active);
+                    let open = counters
+                        .backends
+                        .get(&backend)
+                        .map_or(0, |counters| counters.active);
                     connections.extend((open > 0).then_some((service.id, backend, open)));
                 }
             }
@@ -154,7 +186,9 @@ impl Replaced {
                         // A service that is gone may have another name now.
                         let is_gone = alive.iter().all(|(service, _)| service != id);
                         let lists = alive.iter().filter(|(service, _)| is_gone || service == id);
-                        pool.alive = lists.flat_map(|(_, addresses)| addresses.iter().copied()).collect();
+                        pool.alive = lists
+                            .flat_map(|(_, addresses)| addresses.iter().copied())
+                            .collect();
                     }
                     proxy.set_pools(self.pools.clone());
                 }

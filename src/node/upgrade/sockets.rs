@@ -1,4 +1,5 @@
-//! The sockets that a new daemon inherits. Clients and datagrams that wait in their queues are not lost.
+//! The sockets that a new daemon inherits. Clients and datagrams that wait in their queues are not
+//! lost.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -47,7 +48,9 @@ impl Sockets {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
-        self.0.iter().map(|(purpose, socket)| (purpose, socket.as_fd()))
+        self.0
+            .iter()
+            .map(|(purpose, socket)| (purpose, socket.as_fd()))
     }
 
     pub(super) fn service_ports(&self) -> BTreeSet<(Transport, u16)> {
@@ -55,7 +58,9 @@ impl Sockets {
             Purpose::Service(transport, address) => Some((*transport, address.port())),
             _ => None,
         };
-        self.iter().filter_map(|(purpose, _)| port(purpose)).collect()
+        self.iter()
+            .filter_map(|(purpose, _)| port(purpose))
+            .collect()
     }
 
     pub(super) fn into_all(self) -> Vec<(Purpose, OwnedFd)> {

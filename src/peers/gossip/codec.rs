@@ -1,7 +1,8 @@
 //! Encodes and decodes chitchat's messages.
 //!
-//! chitchat compresses only the values in a message. Its digest has about 50 bytes for each node, and would need IP fragments
-//! from 28 nodes on. So the whole message is compressed here. A received message is first checked for its size in memory.
+//! chitchat compresses only the values in a message. Its digest has about 50 bytes for each node,
+//! and would need IP fragments from 28 nodes on. So the whole message is compressed here. A
+//! received message is first checked for its size in memory.
 
 use std::cell::RefCell;
 use std::panic::catch_unwind;
@@ -13,26 +14,31 @@ use zstd::bulk::{Compressor, Decompressor};
 const HEADER: [u8; 3] = [0x53, 0xb0, 0];
 /// In bytes, before the compression. chitchat limits a message to about the size of a datagram.
 const MAX_MESSAGE: usize = 1 << 16;
-/// How many compressed blocks a message can have. chitchat starts a new block after 16 KiB, so a full datagram has a few
-/// dozen.
+/// How many compressed blocks a message can have. chitchat starts a new block after 16 KiB, so a
+/// full datagram has a few dozen.
 const MAX_BLOCKS: usize = 64;
 /// The bytes of a node's heartbeat and of its two versions in a digest.
 const NODE_VERSIONS: usize = 24;
 
 thread_local! {
-    // A new context asks the processor for its features. In a virtual machine that takes longer than a whole exchange.
+    // A new context asks the processor for its features. In a virtual machine that takes longer
+    // than a whole exchange.
     static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
 /// `None` if there is no memory for the compression.
 pub(super) fn encode(message: &ChitchatMessage) -> Option<Vec<u8>> {
-    COMPRESSOR.with_borrow_mut(|context| context.compress(&message.serialize_to_vec())).ok()
+    COMPRESSOR
+        .with_borrow_mut(|context| context.compress(&message.serialize_to_vec()))
+        .ok()
 }
 
 /// `None` if the bytes are not a message.
 pub(super) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
-    let message = DECOMPRESSOR.with_borrow_mut(|context| context.decompress(bytes, MAX_MESSAGE)).ok()?;
+    let message = DECOMPRESSOR
+        .with_borrow_mut(|context| context.decompress(bytes, MAX_MESSAGE))
+        .ok()?;
     // A panic of chitchat's decoder would restart gossip.
     catch_unwind(|| parse(&message)).ok()?
 }
@@ -54,8 +60,8 @@ fn parse(mut message: &[u8]) -> Option<ChitchatMessage> {
 ///   blocks:  (kind 1 | length 2 | bytes)*  0
 /// ```
 ///
-/// A block decompresses to at most 64 KiB, but chitchat accepts any number of blocks: a datagram full of small ones
-/// would take 100 MB.
+/// A block decompresses to at most 64 KiB, but chitchat accepts any number of blocks: a datagram
+/// full of small ones would take 100 MB.
 fn is_plausible(message: &[u8]) -> bool {
     fn skip_outline(message: &[u8]) -> Option<&[u8]> {
         let (kind, rest) = message.strip_prefix(&HEADER)?.split_first()?;
@@ -110,9 +116,17 @@ mod tests {
         let mut bytes = nodes.to_le_bytes().to_vec();
         for node in 0..nodes {
             let address = ([10, 0, 0, node as u8], 7780).into();
-            ChitchatId::new(format!("node{node}"), 1_790_000_000_000 + u64::from(node) * 997, address)
-                .serialize(&mut bytes);
-            bytes.extend([5000 + u64::from(node) * 7, 0, 40].map(u64::to_le_bytes).concat());
+            ChitchatId::new(
+                format!("node{node}"),
+                1_790_000_000_000 + u64::from(node) * 997,
+                address,
+            )
+            .serialize(&mut bytes);
+            bytes.extend(
+                [5000 + u64::from(node) * 7, 0, 40]
+                    .map(u64::to_le_bytes)
+                    .concat(),
+            );
         }
         bytes
     }
@@ -134,7 +148,11 @@ mod tests {
     #[test]
     fn the_digest_of_the_largest_cluster_fits_into_two_datagrams() {
         let bytes = encode(&parse(&syn(64)).unwrap()).unwrap();
-        assert!(bytes.len() + chinthe_wire::seal::OVERHEAD < 1400, "{}", bytes.len());
+        assert!(
+            bytes.len() + chinthe_wire::seal::OVERHEAD < 1400,
+            "{}",
+            bytes.len()
+        );
     }
 
     #[test]
@@ -146,7 +164,10 @@ mod tests {
     #[test]
     fn messages_with_a_correct_outline_are_plausible() {
         assert!(is_plausible(&syn(3)));
-        assert!(is_plausible(&message(1, &[digest(2), vec![1, 1, 0, 9, 0]].concat())));
+        assert!(is_plausible(&message(
+            1,
+            &[digest(2), vec![1, 1, 0, 9, 0]].concat()
+        )));
         assert!(is_plausible(&message(2, &[0])));
         assert!(is_plausible(&message(3, &[])));
     }

@@ -1,7 +1,7 @@
 //! The directory: what gossip knows about the other nodes, within limits.
 //!
-//! A node that has the cluster's secret can store any data in chitchat, under any name. Only names, addresses, keys and
-//! values that nodes do publish get into the [`Directory`].
+//! A node that has the cluster's secret can store any data in chitchat, under any name. Only names,
+//! addresses, keys and values that nodes do publish get into the [`Directory`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,8 @@ use chitchat::{ChitchatId, NodeState};
 
 use chinthe_config as config;
 
-/// The key of a node's state. A node has the value `left` before it stops, and another value while it runs.
+/// The key of a node's state. A node has the value `left` before it stops, and another value while
+/// it runs.
 pub const STATE: &str = "st";
 pub(super) const LEFT: &str = "left";
 
@@ -28,7 +29,8 @@ pub struct Entry {
     pub address: SocketAddr,
     /// A node has a higher generation after each start.
     pub generation: u64,
-    /// The node has sent heartbeats lately, to this node or to others. A hint that is several seconds old.
+    /// The node has sent heartbeats lately, to this node or to others. A hint that is several
+    /// seconds old.
     pub live: bool,
     /// What the node publishes: at most 256 keys and 160 KiB of printable ASCII.
     pub values: BTreeMap<String, String>,
@@ -49,22 +51,31 @@ pub(super) const MAX_VALUES_SIZE: usize = 160 * 1024;
 const MAX_KEY_LENGTH: usize = 160;
 /// The longest value of a key, in bytes: the health views have a letter for each backend.
 pub const MAX_VALUE_LENGTH: usize = config::MAX_BACKENDS;
-/// The end of the year 9999 in milliseconds since the epoch. A node with a higher generation could never be replaced.
+/// The end of the year 9999 in milliseconds since the epoch. A node with a higher generation could
+/// never be replaced.
 pub(super) const MAX_GENERATION: u64 = 253_402_300_799_999;
 
 /// The keys that nodes publish (`node::gossip_keys`). A key with a slash is a prefix.
-const KEYS: [&str; 12] =
-    [STATE, "addr", "cfg", "chk", "num", "sec", "rl", "rl/", "h", "adm/", "pb/", "work/"];
+const KEYS: [&str; 12] = [
+    STATE, "addr", "cfg", "chk", "num", "sec", "rl", "rl/", "h", "adm/", "pb/", "work/",
+];
 
 pub(super) fn is_valid_key(key: &str) -> bool {
     let is_known = KEYS.iter().any(|known| {
-        if known.ends_with('/') { key.len() > known.len() && key.starts_with(known) } else { key == *known }
+        if known.ends_with('/') {
+            key.len() > known.len() && key.starts_with(known)
+        } else {
+            key == *known
+        }
     });
     is_known && key.len() <= MAX_KEY_LENGTH && key.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 pub(super) fn is_valid_value(value: &str) -> bool {
-    value.len() <= MAX_VALUE_LENGTH && value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic())
+    value.len() <= MAX_VALUE_LENGTH
+        && value
+            .bytes()
+            .all(|byte| byte == b' ' || byte.is_ascii_graphic())
 }
 
 fn is_unicast(address: SocketAddr) -> bool {
@@ -76,7 +87,9 @@ fn is_unicast(address: SocketAddr) -> bool {
 }
 
 pub(super) fn is_valid_id(id: &ChitchatId) -> bool {
-    config::is_name(&id.node_id) && is_unicast(id.gossip_advertise_addr) && id.generation_id <= MAX_GENERATION
+    config::is_name(&id.node_id)
+        && is_unicast(id.gossip_advertise_addr)
+        && id.generation_id <= MAX_GENERATION
 }
 
 /// The valid values of a node, and the number of the others.
@@ -108,7 +121,9 @@ mod tests {
             assert!(is_valid_key(key), "{key}");
         }
         let long = format!("pb/{}", "x".repeat(MAX_KEY_LENGTH));
-        for key in ["", "pb/", "status", "été", "pb/été", "pb/a b", "pb/\n", &long] {
+        for key in [
+            "", "pb/", "status", "été", "pb/été", "pb/a b", "pb/\n", &long,
+        ] {
             assert!(!is_valid_key(key), "{key}");
         }
     }
@@ -126,9 +141,14 @@ mod tests {
         for address in ["127.0.0.1:7780", "192.0.2.1:1", "[2001:db8::1]:7780"] {
             assert!(is_unicast(address.parse().unwrap()), "{address}");
         }
-        for address in
-            ["0.0.0.0:7780", "224.0.0.1:7780", "255.255.255.255:1", "192.0.2.1:0", "[::]:1", "[ff02::1]:1"]
-        {
+        for address in [
+            "0.0.0.0:7780",
+            "224.0.0.1:7780",
+            "255.255.255.255:1",
+            "192.0.2.1:0",
+            "[::]:1",
+            "[ff02::1]:1",
+        ] {
             assert!(!is_unicast(address.parse().unwrap()), "{address}");
         }
     }

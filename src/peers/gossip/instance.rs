@@ -1,7 +1,7 @@
 //! One instance of chitchat, from its start to its end.
 //!
-//! chitchat itself exchanges its state with three random members every 500 ms. That is too slow for changes and for new
-//! nodes, so this module starts more exchanges:
+//! chitchat itself exchanges its state with three random members every 500 ms. That is too slow for
+//! changes and for new nodes, so this module starts more exchanges:
 //!
 //! | event | action |
 //! |---|---|
@@ -32,21 +32,26 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const SETTLED: Duration = INTERVAL.saturating_mul(8);
 /// The shortest time between two reads of chitchat's state.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
-/// The shortest time between two publications, and the time between the exchanges after each of them.
+/// The shortest time between two publications, and the time between the exchanges after each of
+/// them.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
-/// How many exchanges with each member follow a publication. One of them can fail: it takes three datagrams.
+/// How many exchanges with each member follow a publication. One of them can fail: it takes three
+/// datagrams.
 const PUSHES: u32 = 2;
-/// With more members than this, the answers would fill the socket's buffer. Then the regular rounds have to do.
+/// With more members than this, the answers would fill the socket's buffer. Then the regular rounds
+/// have to do.
 const MAX_PUSHED: usize = 30;
 /// How many peers that do not answer are tried in each round.
 const SILENT_PEERS: usize = 3;
-/// Replaces [`SILENT_PEERS`] while this instance is new: chitchat chooses at random, and some peers would wait for seconds.
+/// Replaces [`SILENT_PEERS`] while this instance is new: chitchat chooses at random, and some peers
+/// would wait for seconds.
 const SILENT_PEERS_AT_START: usize = 30;
 /// How often a leaving node repeats that it leaves.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(30);
 /// How often each member is sent the state of a leaving node. One of the datagrams can be lost.
 const LEAVE_DELIVERIES: u32 = 2;
-/// If two nodes have the same name, the younger one stops. It waits this much longer, so that the older one notices too.
+/// If two nodes have the same name, the younger one stops. It waits this much longer, so that the
+/// older one notices too.
 const YOUNGER_WAITS: Duration = INTERVAL.saturating_mul(2);
 const MAX_NAMESAKES: usize = 16;
 
@@ -120,9 +125,17 @@ pub(super) async fn run(
 ) -> Result<End, Failure> {
     let own_address = *address.borrow_and_update();
     let published = lock(&context.shared.values).clone();
-    let values = published.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+    let values = published
+        .iter()
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
     let transport = SealedTransport(Arc::clone(&context.channel));
-    let chitchat = spawn_chitchat(settings(&context, own_address, generation), values, &transport).await;
+    let chitchat = spawn_chitchat(
+        settings(&context, own_address, generation),
+        values,
+        &transport,
+    )
+    .await;
     let chitchat = RunningChitchat(chitchat.map_err(|error| Failure::Stopped(error.to_string()))?);
     let mut instance = Instance {
         context: Arc::clone(&context),
@@ -155,7 +168,8 @@ pub(super) async fn run(
                 return Err(Failure::Stopped(error));
             }
             _ = leave.changed() => {
-                // There is no timeout if the handle was dropped: then the node stops like a crashed one.
+                // There is no timeout if the handle was dropped: then the node stops like a crashed
+                // one.
                 let timeout = *leave.borrow();
                 if let Some(timeout) = timeout {
                     instance.leave(Instant::now() + timeout).await?;
@@ -204,7 +218,8 @@ fn settings(context: &Context, address: SocketAddr, generation: u64) -> Chitchat
         // This module contacts the peers itself.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
-            // A member is dead after eight mean intervals without a heartbeat. No false alarm with 40 % loss.
+            // A member is dead after eight mean intervals without a heartbeat. No false alarm with
+            // 40 % loss.
             phi_threshold: 8.0,
             sampling_window_size: 200,
             // The default of 5 s would increase every mean for good.
@@ -232,7 +247,11 @@ impl Instance {
     async fn read_if_changed(&mut self) -> Result<(), Failure> {
         self.read_at = None;
         self.last_read_at = Some(Instant::now());
-        let fingerprint = self.chitchat.0.with_chitchat(|chitchat| view::fingerprint(chitchat)).await;
+        let fingerprint = self
+            .chitchat
+            .0
+            .with_chitchat(|chitchat| view::fingerprint(chitchat))
+            .await;
         if std::mem::replace(&mut self.fingerprint, fingerprint) == fingerprint {
             return Ok(());
         }
@@ -242,8 +261,11 @@ impl Instance {
     /// Reads chitchat's state and reports what has changed.
     async fn read(&mut self) -> Result<(), Failure> {
         let before = self.context.directory();
-        let view =
-            self.chitchat.0.with_chitchat(|chitchat| View::read(chitchat, &self.published, &before)).await;
+        let view = self
+            .chitchat
+            .0
+            .with_chitchat(|chitchat| View::read(chitchat, &self.published, &before))
+            .await;
         if view.is_too_large {
             return Err(Failure::TooLarge);
         }
@@ -258,7 +280,10 @@ impl Instance {
         }
         if view.invalid > self.invalid {
             let count = view.invalid - self.invalid;
-            (self.context.report)(Report::Dropped { why: Dropped::Foreign, count });
+            (self.context.report)(Report::Dropped {
+                why: Dropped::Foreign,
+                count,
+            });
         }
         self.invalid = view.invalid;
         let mut directory = view.directory;
@@ -273,7 +298,12 @@ impl Instance {
         self.publish_at = None;
         self.published_at = Some(Instant::now());
         let values = lock(&self.context.shared.values).clone();
-        if !self.chitchat.0.with_chitchat(|chitchat| view::publish(chitchat, &values)).await {
+        if !self
+            .chitchat
+            .0
+            .with_chitchat(|chitchat| view::publish(chitchat, &values))
+            .await
+        {
             return Err(Failure::Impersonated);
         }
         self.published = values;
@@ -294,8 +324,8 @@ impl Instance {
         self.push_at = (self.pushes < PUSHES).then(|| Instant::now() + PUBLISH_INTERVAL);
     }
 
-    /// The live members. It takes a while until chitchat regards a member as live, so a new instance includes all that
-    /// have not left.
+    /// The live members. It takes a while until chitchat regards a member as live, so a new
+    /// instance includes all that have not left.
     fn members(&self) -> Vec<SocketAddr> {
         let directory = self.context.directory();
         let members = directory.members.values();
@@ -313,7 +343,8 @@ impl Instance {
         self.greeted = peers;
     }
 
-    /// Tries some of the peers that do not answer, so that the parts of a cluster find each other again after any time.
+    /// Tries some of the peers that do not answer, so that the parts of a cluster find each other
+    /// again after any time.
     fn try_silent_peers(&mut self) {
         let directory = self.context.directory();
         let mut silent = self.context.contacts(self.address);
@@ -325,7 +356,11 @@ impl Instance {
             }
         }
         let silent = Vec::from_iter(silent);
-        let count = if self.has_settled() { SILENT_PEERS } else { SILENT_PEERS_AT_START };
+        let count = if self.has_settled() {
+            SILENT_PEERS
+        } else {
+            SILENT_PEERS_AT_START
+        };
         for _ in 0..count.min(silent.len()) {
             self.tried += 1;
             self.exchange_with(silent[self.tried % silent.len()]);
@@ -335,10 +370,12 @@ impl Instance {
     /// Looks for other nodes with this node's name.
     fn check_namesakes(&mut self, namesakes: Vec<Namesake>) -> Result<(), Failure> {
         for namesake in namesakes {
-            let (address, generation) = (namesake.id.gossip_advertise_addr, namesake.id.generation_id);
+            let (address, generation) =
+                (namesake.id.gossip_advertise_addr, namesake.id.generation_id);
             let outranked = generation > self.generation;
             if address == self.address {
-                // An earlier start of this node. The others use the values of the highest generation.
+                // An earlier start of this node. The others use the values of the highest
+                // generation.
                 if outranked {
                     return Err(Failure::Outranked(generation));
                 }
@@ -347,14 +384,21 @@ impl Instance {
             if self.namesakes.len() >= MAX_NAMESAKES && !self.namesakes.contains_key(&namesake.id) {
                 continue;
             }
-            let watched = self.namesakes.entry(namesake.id).or_insert_with(|| WatchedNamesake {
-                since: Instant::now(),
-                heartbeat: None,
-                is_reported: false,
-            });
+            let watched = self
+                .namesakes
+                .entry(namesake.id)
+                .or_insert_with(|| WatchedNamesake {
+                    since: Instant::now(),
+                    heartbeat: None,
+                    is_reported: false,
+                });
             // This node may have moved: chitchat regards the old address as live for a while.
             let younger = generation < self.generation;
-            let wait = if younger { SETTLED + YOUNGER_WAITS } else { SETTLED };
+            let wait = if younger {
+                SETTLED + YOUNGER_WAITS
+            } else {
+                SETTLED
+            };
             if watched.since.elapsed() < wait {
                 continue;
             }
@@ -372,13 +416,17 @@ impl Instance {
         Ok(())
     }
 
-    /// Publishes that this node leaves, until each member has probably received it or the time is over.
+    /// Publishes that this node leaves, until each member has probably received it or the time is
+    /// over.
     async fn leave(&mut self, deadline: Instant) -> Result<(), Failure> {
         lock(&self.context.shared.values).insert(STATE.into(), LEFT.into());
         self.context.channel.count_deliveries_to(&self.members());
         self.publish().await?;
         loop {
-            let missing = self.context.channel.members_without_deliveries(LEAVE_DELIVERIES);
+            let missing = self
+                .context
+                .channel
+                .members_without_deliveries(LEAVE_DELIVERIES);
             if missing.is_empty() || Instant::now() >= deadline {
                 return Ok(());
             }
@@ -390,7 +438,8 @@ impl Instance {
     }
 }
 
-/// A new instance first has to receive the others' values. Until then the directory keeps what it had `before`.
+/// A new instance first has to receive the others' values. Until then the directory keeps what it
+/// had `before`.
 fn keep_members(directory: &mut Directory, before: Directory) {
     for (name, entry) in before.members {
         let is_full = directory.members.len() >= MAX_MEMBERS;
@@ -419,10 +468,16 @@ mod tests {
             address: "192.0.2.1:7780".parse().unwrap(),
             generation,
             live,
-            values: value.map(|value| ("cfg".to_owned(), value.to_owned())).into_iter().collect(),
+            values: value
+                .map(|value| ("cfg".to_owned(), value.to_owned()))
+                .into_iter()
+                .collect(),
         };
         let directory = |entries: &[(&str, Entry)]| Directory {
-            members: entries.iter().map(|(name, entry)| ((*name).to_owned(), entry.clone())).collect(),
+            members: entries
+                .iter()
+                .map(|(name, entry)| ((*name).to_owned(), entry.clone()))
+                .collect(),
         };
         let before = directory(&[
             ("unseen", entry(1, true, Some("old"))),

@@ -1,7 +1,7 @@
 //! Gossip: the list of the other nodes, and values that every node publishes for all others.
 //!
-//! The `chitchat` library distributes both. It is fast enough for health views, operator overrides and addresses, but it
-//! notices a dead node only after seconds. No takeover depends on it.
+//! The `chitchat` library distributes both. It is fast enough for health views, operator overrides
+//! and addresses, but it notices a dead node only after seconds. No takeover depends on it.
 //!
 //! ```text
 //!   driver ── receive() ──> open ──> decode ──> chitchat ──> Directory ──> Report ──> driver
@@ -10,12 +10,16 @@
 //!          <── datagrams ── seal <── encode <──────┘           all of this on the thread "gossip"
 //! ```
 //!
-//! chitchat trusts its peers: a single forged datagram can stop it or change any value. This module adds
+//! chitchat trusts its peers: a single forged datagram can stop it or change any value. This module
+//! adds
 //!
-//! * **sealing** (`transport`): chitchat gets only datagrams of nodes that have the cluster's secret;
+//! * **sealing** (`transport`): chitchat gets only datagrams of nodes that have the cluster's
+//!   secret;
 //! * **limits** (`directory`): a node with the secret can't fill the memory of the others;
-//! * **restarts** (`supervisor`): when chitchat fails, a new instance continues with all members and values;
-//! * **speed** (`instance`): changes reach all members within milliseconds instead of the next round.
+//! * **restarts** (`supervisor`): when chitchat fails, a new instance continues with all members
+//!   and values;
+//! * **speed** (`instance`): changes reach all members within milliseconds instead of the next
+//!   round.
 
 mod codec;
 mod directory;
@@ -44,10 +48,12 @@ use self::directory::{is_valid_key, is_valid_value};
 use self::supervisor::{Context, WallClock};
 use self::transport::{Datagram, SealedChannel, lock};
 
-/// Enough datagrams for 16 of the longest messages, which a new node gets. Gossip repeats what is lost.
+/// Enough datagrams for 16 of the longest messages, which a new node gets. Gossip repeats what is
+/// lost.
 const INBOX_SIZE: usize = 1024;
 
-/// Sends a datagram to another node, or loses it. Called on the gossip thread, so it must not block.
+/// Sends a datagram to another node, or loses it. Called on the gossip thread, so it must not
+/// block.
 pub(crate) type SendDatagram = Box<dyn Fn(&[u8], SocketAddr) + Send + Sync>;
 
 /// Receives the reports on the gossip thread, so it must not block.
@@ -65,7 +71,8 @@ pub enum Report {
         /// This node started later than the other one.
         younger: bool,
     },
-    /// [`MAX_NODES`](chinthe_config::MAX_NODES) running nodes have started before this one. Repeated while this is so.
+    /// [`MAX_NODES`](chinthe_config::MAX_NODES) running nodes have started before this one.
+    /// Repeated while this is so.
     ClusterFull,
     /// Datagrams since the last report. At most twice per second.
     Traffic {
@@ -78,7 +85,8 @@ pub enum Report {
         /// The size of the sent datagrams.
         bytes_sent: u64,
     },
-    /// A datagram was refused. [`Reject::Malformed`]: it is authentic, but it is not a chitchat message.
+    /// A datagram was refused. [`Reject::Malformed`]: it is authentic, but it is not a chitchat
+    /// message.
     Rejected(Reject),
     /// Messages or values were dropped since the last report.
     Dropped {
@@ -116,7 +124,8 @@ impl Dropped {
     }
 }
 
-/// Controls the gossip thread. If it is dropped without [`leave`](Self::leave), the others regard this node as crashed.
+/// Controls the gossip thread. If it is dropped without [`leave`](Self::leave), the others regard
+/// this node as crashed.
 pub struct Gossip {
     shared: Arc<Shared>,
     inbox: mpsc::Sender<Datagram>,
@@ -139,9 +148,13 @@ struct Shared {
 impl Gossip {
     /// Starts the gossip thread.
     pub fn start(identity: Identity, send: SendDatagram, report: Reporter) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()?;
         let (gossip, supervisor) = assemble(identity, send, report, Box::new(wall_clock));
-        thread::Builder::new().name("gossip".into()).spawn(move || runtime.block_on(supervisor))?;
+        thread::Builder::new()
+            .name("gossip".into())
+            .spawn(move || runtime.block_on(supervisor))?;
         Ok(gossip)
     }
 
@@ -153,8 +166,8 @@ impl Gossip {
         }
     }
 
-    /// Publishes keys with their values for all nodes, at most every 100 ms and together with all others that have changed. An empty
-    /// value only replaces an earlier one.
+    /// Publishes keys with their values for all nodes, at most every 100 ms and together with all
+    /// others that have changed. An empty value only replaces an earlier one.
     pub fn publish(&self, values: impl IntoIterator<Item = (String, String)>) {
         let mut published = lock(&self.shared.values);
         for (key, value) in values {
@@ -165,13 +178,17 @@ impl Gossip {
                 published.insert(key, value);
                 self.shared.values_changed.notify_one();
             } else {
-                tracing::error!(key, value, "gossip value was not published: other nodes would refuse it");
+                tracing::error!(
+                    key,
+                    value,
+                    "gossip value was not published: other nodes would refuse it"
+                );
             }
         }
     }
 
-    /// Replaces the addresses at which other nodes may run. New addresses are contacted at once, and those that do not
-    /// answer again and again.
+    /// Replaces the addresses at which other nodes may run. New addresses are contacted at once,
+    /// and those that do not answer again and again.
     pub fn set_peers(&self, peers: impl IntoIterator<Item = SocketAddr>) {
         *lock(&self.shared.peers) = peers.into_iter().collect();
         self.shared.peers_changed.notify_one();
@@ -182,8 +199,8 @@ impl Gossip {
         self.address.send_replace(address);
     }
 
-    /// Tells all live members that this node leaves, and stops gossip: when they know it, or after the timeout. Until
-    /// [`has_left`](Self::has_left) the driver has to pass on datagrams.
+    /// Tells all live members that this node leaves, and stops gossip: when they know it, or after
+    /// the timeout. Until [`has_left`](Self::has_left) the driver has to pass on datagrams.
     pub fn leave(&self, timeout: Duration) {
         self.leave.send_replace(Some(timeout));
     }
@@ -198,7 +215,10 @@ impl Shared {
     fn report_busy(&self, report: &Reporter) {
         let count = self.busy.swap(0, Ordering::Relaxed);
         if count > 0 {
-            report(Report::Dropped { why: Dropped::Busy, count });
+            report(Report::Dropped {
+                why: Dropped::Busy,
+                count,
+            });
         }
     }
 }
@@ -214,17 +234,37 @@ fn assemble(
     let (leave, leave_receiver) = watch::channel(None);
     let (address, address_receiver) = watch::channel(identity.address);
     let shared = Arc::new(Shared::default());
-    let gossip = Gossip { shared: Arc::clone(&shared), inbox, address, leave };
+    let gossip = Gossip {
+        shared: Arc::clone(&shared),
+        inbox,
+        address,
+        leave,
+    };
     // The handle notices the end of the gossip when `datagrams` is dropped.
-    let channel =
-        SealedChannel::new(identity.envelope(Channel::Gossip), send, Arc::clone(&report), datagrams);
-    let context = Context { identity, channel: Arc::new(channel), report, shared, memory: Mutex::default() };
-    (gossip, supervisor::run(Arc::new(context), clock, address_receiver, leave_receiver))
+    let channel = SealedChannel::new(
+        identity.envelope(Channel::Gossip),
+        send,
+        Arc::clone(&report),
+        datagrams,
+    );
+    let context = Context {
+        identity,
+        channel: Arc::new(channel),
+        report,
+        shared,
+        memory: Mutex::default(),
+    };
+    (
+        gossip,
+        supervisor::run(Arc::new(context), clock, address_receiver, leave_receiver),
+    )
 }
 
 /// Milliseconds since the epoch.
 fn wall_clock() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -1,4 +1,5 @@
-//! Runs one instance of chitchat after the other: when one fails, the next one starts after a pause.
+//! Runs one instance of chitchat after the other: when one fails, the next one starts after a
+//! pause.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,8 +38,9 @@ pub(super) struct Context {
 #[derive(Default)]
 pub(super) struct Memory {
     directory: Directory,
-    /// Members that were live once and have not left, the latest last. They are tried again when the directory has
-    /// forgotten them: otherwise two parts of a cluster could lose each other for good.
+    /// Members that were live once and have not left, the latest last. They are tried again when
+    /// the directory has forgotten them: otherwise two parts of a cluster could lose each other for
+    /// good.
     contacts: Vec<SocketAddr>,
 }
 
@@ -58,7 +60,12 @@ pub(super) async fn run(
         // The time of day if possible, and always higher than all generations before.
         generation = clock().min(MAX_GENERATION).max(generation + 1);
         // In a task of its own, so that a panic ends only this instance.
-        let instance = instance::run(Arc::clone(&context), generation, address.clone(), leave.clone());
+        let instance = instance::run(
+            Arc::clone(&context),
+            generation,
+            address.clone(),
+            leave.clone(),
+        );
         let cause = match tokio::spawn(instance).await {
             Ok(Ok(End::Left)) => return,
             Ok(Ok(End::Moved)) => continue,
@@ -75,7 +82,12 @@ pub(super) async fn run(
         if started_at.elapsed() >= LONG_RUN {
             pause = FIRST_PAUSE;
         }
-        tracing::error!(cause, restarts, ?pause, "gossip has failed and will be restarted");
+        tracing::error!(
+            cause,
+            restarts,
+            ?pause,
+            "gossip has failed and will be restarted"
+        );
         tokio::select! {
             // The node leaves. No instance is there to tell the others.
             _ = leave.changed() => return,
@@ -97,7 +109,11 @@ impl Context {
         if memory.directory == directory {
             return;
         }
-        for entry in directory.members.values().filter(|entry| entry.live || entry.has_left()) {
+        for entry in directory
+            .members
+            .values()
+            .filter(|entry| entry.live || entry.has_left())
+        {
             memory.contacts.retain(|address| *address != entry.address);
             if !entry.has_left() {
                 memory.contacts.push(entry.address);

@@ -1,4 +1,5 @@
-//! The transport that chitchat uses instead of UDP: sealed datagrams, which the driver's socket sends and receives.
+//! The transport that chitchat uses instead of UDP: sealed datagrams, which the driver's socket
+//! sends and receives.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,8 +22,8 @@ pub(super) type Datagram = (Vec<u8>, SocketAddr);
 /// How many peers can wait for an answer to their proof. The next round of gossip finds the others.
 const MAX_PROVEN: usize = 64;
 
-/// The sealed connection to the other nodes. It outlives all instances of chitchat: the envelope's counter must never go
-/// back, and peers that have proven themselves stay proven.
+/// The sealed connection to the other nodes. It outlives all instances of chitchat: the envelope's
+/// counter must never go back, and peers that have proven themselves stay proven.
 pub(super) struct SealedChannel {
     envelope: Mutex<Envelope>,
     send: SendDatagram,
@@ -70,13 +71,26 @@ impl SealedChannel {
     }
 
     pub(super) fn report_traffic(&self) {
-        let Traffic { received, sent, bytes_received, bytes_sent, too_large } =
-            std::mem::take(&mut *lock(&self.traffic));
+        let Traffic {
+            received,
+            sent,
+            bytes_received,
+            bytes_sent,
+            too_large,
+        } = std::mem::take(&mut *lock(&self.traffic));
         if received + sent > 0 {
-            (self.report)(Report::Traffic { received, sent, bytes_received, bytes_sent });
+            (self.report)(Report::Traffic {
+                received,
+                sent,
+                bytes_received,
+                bytes_sent,
+            });
         }
         if too_large > 0 {
-            (self.report)(Report::Dropped { why: Dropped::Large, count: too_large });
+            (self.report)(Report::Dropped {
+                why: Dropped::Large,
+                count: too_large,
+            });
         }
     }
 
@@ -102,7 +116,13 @@ impl SealedChannel {
     }
 
     fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
-        let datagrams = lock(&self.envelope).seal(bytes, Route { from: own.ip(), to: to.ip() });
+        let datagrams = lock(&self.envelope).seal(
+            bytes,
+            Route {
+                from: own.ip(),
+                to: to.ip(),
+            },
+        );
         lock(&self.traffic).too_large += u64::from(datagrams.is_empty());
         for datagram in datagrams {
             (self.send)(&datagram, to);
@@ -112,9 +132,17 @@ impl SealedChannel {
         }
     }
 
-    /// The message that a datagram completes; `None` if there is none, or if the datagram is refused.
+    /// The message that a datagram completes; `None` if there is none, or if the datagram is
+    /// refused.
     fn open(&self, datagram: &[u8], from: SocketAddr, own: SocketAddr) -> Option<Vec<u8>> {
-        let opened = lock(&self.envelope).open(datagram, Route { from: from.ip(), to: own.ip() }, self.now());
+        let opened = lock(&self.envelope).open(
+            datagram,
+            Route {
+                from: from.ip(),
+                to: own.ip(),
+            },
+            self.now(),
+        );
         if matches!(opened, Ok(Opened::Data { .. } | Opened::Incomplete)) {
             let mut traffic = lock(&self.traffic);
             traffic.received += 1;
@@ -142,7 +170,10 @@ pub(super) struct SealedTransport(pub(super) Arc<SealedChannel>);
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(SealedSocket { channel: Arc::clone(&self.0), address }))
+        Ok(Box::new(SealedSocket {
+            channel: Arc::clone(&self.0),
+            address,
+        }))
     }
 }
 
@@ -155,7 +186,8 @@ struct SealedSocket {
 impl Socket for SealedSocket {
     /// Never fails, because chitchat would stop. The next round of gossip repeats what was lost.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // An earlier instance of this node had the same address. This node's own datagrams would count as replayed.
+        // An earlier instance of this node had the same address. This node's own datagrams would
+        // count as replayed.
         if to == self.address {
             return Ok(());
         }
@@ -170,15 +202,16 @@ impl Socket for SealedSocket {
         Ok(())
     }
 
-    /// chitchat can cancel this while it waits for the queue. A datagram that was taken from the queue is handled
-    /// without another `await`.
+    /// chitchat can cancel this while it waits for the queue. A datagram that was taken from the
+    /// queue is handled without another `await`.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat has handled the message before this one.
         self.channel.received.notify_one();
         let mut inbox = self.channel.inbox.lock().await;
         loop {
             let Some((datagram, from)) = inbox.recv().await else {
-                // The handle was dropped, which also ends the instance. An error would be logged as a failure.
+                // The handle was dropped, which also ends the instance. An error would be logged as
+                // a failure.
                 return std::future::pending().await;
             };
             if let Some(body) = self.channel.open(&datagram, from, self.address) {

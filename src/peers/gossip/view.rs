@@ -11,7 +11,8 @@ use super::directory::{
 
 pub(super) struct View {
     pub(super) directory: Directory,
-    /// How many names, keys and values of other nodes are outside the limits, and so not in the directory.
+    /// How many names, keys and values of other nodes are outside the limits, and so not in the
+    /// directory.
     pub(super) invalid: u64,
     pub(super) own_values: OwnValues,
     pub(super) namesakes: Vec<Namesake>,
@@ -31,7 +32,8 @@ pub(super) enum OwnValues {
     Broken,
 }
 
-/// An instance of chitchat with this node's name: another node, or this node before it was restarted.
+/// An instance of chitchat with this node's name: another node, or this node before it was
+/// restarted.
 pub(super) struct Namesake {
     pub(super) id: ChitchatId,
     pub(super) heartbeat: Heartbeat,
@@ -40,12 +42,13 @@ pub(super) struct Namesake {
 
 /// chitchat increases a version with every change and panics after the last one.
 const MAX_VERSION: u64 = 1 << 62;
-/// Each member with some earlier instances, which chitchat removes after ten minutes. Each restart and upgrade adds one.
+/// Each member with some earlier instances, which chitchat removes after ten minutes. Each restart
+/// and upgrade adds one.
 const MAX_INSTANCES: usize = 8 * MAX_MEMBERS;
 
 impl View {
-    /// `published` are this node's values. Members that were live in the directory `before` have priority if there are
-    /// too many.
+    /// `published` are this node's values. Members that were live in the directory `before` have
+    /// priority if there are too many.
     pub(super) fn read(
         chitchat: &Chitchat,
         published: &BTreeMap<String, String>,
@@ -67,7 +70,11 @@ impl View {
                 invalid += 1;
             } else if id.node_id == own_id.node_id {
                 let (heartbeat, live) = (state.heartbeat(), live.contains(id));
-                namesakes.push(Namesake { id: id.clone(), heartbeat, live });
+                namesakes.push(Namesake {
+                    id: id.clone(),
+                    heartbeat,
+                    live,
+                });
             } else {
                 let member = latest.entry(&id.node_id).or_insert((id, state));
                 if rank(id) > rank(member.0) {
@@ -86,7 +93,10 @@ impl View {
             invalid += (members.len() - MAX_MEMBERS) as u64;
             members.sort_by_key(|(id, _)| {
                 let live = live.contains(id);
-                let was_live = before.members.get(&*id.node_id).is_some_and(|entry| entry.live);
+                let was_live = before
+                    .members
+                    .get(&*id.node_id)
+                    .is_some_and(|entry| entry.live);
                 (!(live && was_live), !live, &id.node_id)
             });
             members.truncate(MAX_MEMBERS);
@@ -96,7 +106,12 @@ impl View {
             let (values, invalid_values) = valid_values(state);
             invalid += invalid_values;
             let (address, generation) = (id.gossip_advertise_addr, id.generation_id);
-            let entry = Entry { address, generation, live: live.contains(id), values };
+            let entry = Entry {
+                address,
+                generation,
+                live: live.contains(id),
+                values,
+            };
             directory.members.insert(id.node_id.to_string(), entry);
         }
         Self {
@@ -112,19 +127,25 @@ impl View {
 }
 
 fn check_own_values(chitchat: &Chitchat, published: &BTreeMap<String, String>) -> OwnValues {
-    let Some(state) = chitchat.node_state(chitchat.self_chitchat_id()) else { return OwnValues::Broken };
+    let Some(state) = chitchat.node_state(chitchat.self_chitchat_id()) else {
+        return OwnValues::Broken;
+    };
     let mut keys = state.key_values_including_deleted().map(|(key, _)| key);
     if state.max_version() > MAX_VERSION || !keys.all(|key| published.contains_key(key)) {
         OwnValues::Broken
-    } else if published.iter().all(|(key, value)| state.get(key) == Some(value)) {
+    } else if published
+        .iter()
+        .all(|(key, value)| state.get(key) == Some(value))
+    {
         OwnValues::Intact
     } else {
         OwnValues::Changed
     }
 }
 
-/// Changes when a node appears, disappears, dies, recovers or publishes. In a large cluster almost every datagram
-/// contains only heartbeats, and reading the whole state would take more time than everything else in gossip.
+/// Changes when a node appears, disappears, dies, recovers or publishes. In a large cluster almost
+/// every datagram contains only heartbeats, and reading the whole state would take more time than
+/// everything else in gossip.
 pub(super) fn fingerprint(chitchat: &Chitchat) -> u64 {
     let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
     let mut hasher = DefaultHasher::new();

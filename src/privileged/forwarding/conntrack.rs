@@ -11,8 +11,8 @@ use rustix::net::netlink::NETFILTER;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 
 use crate::netlink::{
-    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes, message,
-    messages, number, octets, open_socket, port, read_events, request,
+    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes,
+    message, messages, number, octets, open_socket, port, read_events, request,
 };
 use chinthe_config::Transport;
 
@@ -68,15 +68,16 @@ const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
-/// Accept any sequence number. This node has not seen all packets of a connection that another one has forwarded.
+/// Accept any sequence number. This node has not seen all packets of a connection that another one
+/// has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 /// The multicast groups for new, changed and destroyed entries, as a bit mask.
 const EVENT_GROUPS: u32 = 0b111;
 /// The room for one event in a socket, in bytes. The kernel doubles it.
 const EVENT_SIZE: u64 = 672;
-/// Within these limits, the socket has room for as many events as the kernel can have entries. `conntrack -F` causes
-/// them all at once.
+/// Within these limits, the socket has room for as many events as the kernel can have entries.
+/// `conntrack -F` causes them all at once.
 const EVENT_COUNT: (u64, u64) = (50_000, 400_000);
 
 /// The number of connections per request to the kernel.
@@ -96,72 +97,104 @@ pub(super) struct Conntrack {
 
 impl Conntrack {
     pub(super) fn open() -> io::Result<Self> {
-        let (requests, events) =
-            (open_socket(Some(NETFILTER), 0)?, open_socket(Some(NETFILTER), EVENT_GROUPS)?);
-        Ok(Self { port: port(&requests)?, requests, events, removals: Vec::new() })
+        let (requests, events) = (
+            open_socket(Some(NETFILTER), 0)?,
+            open_socket(Some(NETFILTER), EVENT_GROUPS)?,
+        );
+        Ok(Self {
+            port: port(&requests)?,
+            requests,
+            events,
+            removals: Vec::new(),
+        })
     }
 
-    /// Follows `nf_conntrack_max`. It exists only once the kernel has loaded conntrack, and operators raise it when
-    /// the table is full.
+    /// Follows `nf_conntrack_max`. It exists only once the kernel has loaded conntrack, and
+    /// operators raise it when the table is full.
     pub(super) fn resize_event_buffer(&self) {
-        let count = conntrack_setting("nf_conntrack_max").unwrap_or(0).clamp(EVENT_COUNT.0, EVENT_COUNT.1);
+        let count = conntrack_setting("nf_conntrack_max")
+            .unwrap_or(0)
+            .clamp(EVENT_COUNT.0, EVENT_COUNT.1);
         let size = (EVENT_SIZE * count) as usize;
-        // In a user namespace only the second call works, and the kernel reduces the size to `net.core.rmem_max`.
+        // In a user namespace only the second call works, and the kernel reduces the size to
+        // `net.core.rmem_max`.
         let _ = set_socket_recv_buffer_size_force(&self.events, size)
             .or_else(|_| set_socket_recv_buffer_size(&self.events, size));
     }
 
-    /// Passes on the waiting events that this process has not caused. Returns whether the kernel has dropped some.
+    /// Passes on the waiting events that this process has not caused. Returns whether the kernel
+    /// has dropped some.
     pub(super) fn read_events(&self, mut handle: impl FnMut(ConntrackEntry)) -> io::Result<bool> {
         read_events(&self.events, |packet| {
             let foreign = messages(packet).filter(|event| event.port != self.port);
-            foreign.filter_map(|event| ConntrackEntry::of_event(&event)).for_each(&mut handle);
+            foreign
+                .filter_map(|event| ConntrackEntry::of_event(&event))
+                .for_each(&mut handle);
         })
     }
 
-    /// Reads all entries. Those of ended connections, which are most on a busy node, come only `with_ended`. An entry
-    /// that changes meanwhile can occur twice, but is not missing.
+    /// Reads all entries. Those of ended connections, which are most on a busy node, come only
+    /// `with_ended`. An entry that changes meanwhile can occur twice, but is not missing.
     pub(super) fn dump(&self, with_ended: bool) -> io::Result<Vec<ConntrackEntry>> {
         let marks = [(0, CLIENT_ENDED), (CLIENT_ENDED, ENDED)].into_iter();
         let mut entries = Vec::new();
         for (bits, mask) in marks.chain(with_ended.then_some((ENDED, ENDED))) {
-            entries
-                .extend(self.dump_marked(bits, mask)?.iter().filter_map(|body| ConntrackEntry::read(body)));
+            entries.extend(
+                self.dump_marked(bits, mask)?
+                    .iter()
+                    .filter_map(|body| ConntrackEntry::read(body)),
+            );
         }
         Ok(entries)
     }
 
     fn dump_marked(&self, bits: u32, mask: u32) -> io::Result<Vec<Vec<u8>>> {
-        let filter = Attributes::new().number(CTA_MARK, bits).number(CTA_MARK_MASK, mask);
-        request(&self.requests, &message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter))?.accepted()
+        let filter = Attributes::new()
+            .number(CTA_MARK, bits)
+            .number(CTA_MARK_MASK, mask);
+        request(
+            &self.requests,
+            &message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter),
+        )?
+        .accepted()
     }
 
-    /// Sends changes to the kernel. Returns the connections that it has not added because another entry is in the way.
+    /// Sends changes to the kernel. Returns the connections that it has not added because another
+    /// entry is in the way.
     pub(super) fn apply(&self, changes: &[KernelChange]) -> io::Result<Vec<Connection>> {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
         let refused = request(&self.requests, &encode(changes))?.refused;
         // With any other refusal the connection has ended meanwhile.
-        let existing = refused.into_iter().filter(|(_, error)| *error == libc::EEXIST);
-        let connections = existing.filter_map(|(index, _)| match changes.get(index as usize..)? {
-            [KernelChange::Add(connection), later @ ..] => {
-                (!later.contains(&KernelChange::Remove(connection.key()))).then_some(*connection)
-            }
-            _ => None,
-        });
+        let existing = refused
+            .into_iter()
+            .filter(|(_, error)| *error == libc::EEXIST);
+        let connections =
+            existing.filter_map(|(index, _)| match changes.get(index as usize..)? {
+                [KernelChange::Add(connection), later @ ..] => (!later
+                    .contains(&KernelChange::Remove(connection.key())))
+                .then_some(*connection),
+                _ => None,
+            });
         Ok(connections.collect())
     }
 
-    /// Queues the removal of the selected connections that both sides have ended. Returns false if some have to stay,
-    /// because a last acknowledgement is still due.
-    pub(super) fn queue_closed(&mut self, is_selected: impl Fn(&Connection) -> bool) -> io::Result<bool> {
+    /// Queues the removal of the selected connections that both sides have ended. Returns false if
+    /// some have to stay, because a last acknowledgement is still due.
+    pub(super) fn queue_closed(
+        &mut self,
+        is_selected: impl Fn(&Connection) -> bool,
+    ) -> io::Result<bool> {
         let mut ended = self.dump_marked(ENDED, ENDED)?;
         ended.retain(|body| {
             let entry = ConntrackEntry::read(body).and_then(|entry| entry.forwarded());
             entry.is_some_and(|entry| is_selected(&entry.connection))
         });
-        self.removals = ended.iter().filter_map(|body| remove_if_closed(body)).collect();
+        self.removals = ended
+            .iter()
+            .filter_map(|body| remove_if_closed(body))
+            .collect();
         Ok(self.removals.len() == ended.len())
     }
 
@@ -171,8 +204,12 @@ impl Conntrack {
 
     /// Sends only some of the queued removals, because the replication is more urgent.
     pub(super) fn send_some_removals(&mut self) -> io::Result<()> {
-        let removals = self.removals.split_off(self.removals.len().saturating_sub(MAX_CHANGES));
-        removals.iter().try_for_each(|removal| request(&self.requests, removal).map(drop))
+        let removals = self
+            .removals
+            .split_off(self.removals.len().saturating_sub(MAX_CHANGES));
+        removals
+            .iter()
+            .try_for_each(|removal| request(&self.requests, removal).map(drop))
     }
 }
 
@@ -207,7 +244,8 @@ pub enum EntryState {
     Deleted,
 }
 
-/// The conntrack entry of any TCP connection, also of one that the forwarder's rules have not translated.
+/// The conntrack entry of any TCP connection, also of one that the forwarder's rules have not
+/// translated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConntrackEntry {
     /// The addresses of the first packet.
@@ -221,7 +259,8 @@ pub(super) struct ConntrackEntry {
     pub(super) is_replied: bool,
     /// Mid-stream pickup: the first packet that the kernel saw was no SYN.
     pub(super) is_picked_up: bool,
-    /// One side has ended its direction, and the other one has acknowledged that. Only dumps have this.
+    /// One side has ended its direction, and the other one has acknowledged that. Only dumps have
+    /// this.
     pub(super) is_half_closed: bool,
     /// The time until the entry expires without a packet.
     pub(super) time_left: Option<Duration>,
@@ -233,11 +272,18 @@ impl ConntrackEntry {
         let entry = Self::read(event.body)?;
         match event.kind {
             IPCTNL_MSG_CT_NEW => Some(entry),
-            // The end had an event of its own. By now the same client port can have a new connection.
+            // The end had an event of its own. By now the same client port can have a new
+            // connection.
             IPCTNL_MSG_CT_DELETE if entry.state == EntryState::Ended => None,
             // Port 0 is the kernel's.
-            IPCTNL_MSG_CT_DELETE if event.port == 0 => Some(Self { state: EntryState::Expired, ..entry }),
-            IPCTNL_MSG_CT_DELETE => Some(Self { state: EntryState::Deleted, ..entry }),
+            IPCTNL_MSG_CT_DELETE if event.port == 0 => Some(Self {
+                state: EntryState::Expired,
+                ..entry
+            }),
+            IPCTNL_MSG_CT_DELETE => Some(Self {
+                state: EntryState::Deleted,
+                ..entry
+            }),
             _ => None,
         }
     }
@@ -248,7 +294,10 @@ impl ConntrackEntry {
         let entry = body.get(4..)?;
         let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
-        let (status, mark) = (number(entry, CTA_STATUS).unwrap_or(0), number(entry, CTA_MARK).unwrap_or(0));
+        let (status, mark) = (
+            number(entry, CTA_STATUS).unwrap_or(0),
+            number(entry, CTA_MARK).unwrap_or(0),
+        );
         let state = if mark & ENDED == ENDED {
             EntryState::Ended
         } else if status & IPS_ASSURED != 0 {
@@ -264,7 +313,8 @@ impl ConntrackEntry {
             is_replied: status & IPS_SEEN_REPLY != 0,
             is_picked_up: mark & PICKED_UP != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
-            time_left: number(entry, CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
+            time_left: number(entry, CTA_TIMEOUT)
+                .map(|seconds| Duration::from_secs(seconds.into())),
         })
     }
 
@@ -272,51 +322,79 @@ impl ConntrackEntry {
         self.destination != self.key.frontend
     }
 
-    /// The connection, if its backend replies to the VIP. Other software, for example Docker, uses only DNAT.
+    /// The connection, if its backend replies to the VIP. Other software, for example Docker, uses
+    /// only DNAT.
     pub(super) fn forwarded(&self) -> Option<Entry> {
         let Key { client, frontend } = self.key;
-        let connection =
-            Connection { client, frontend, backend: self.destination, source_port: self.source.port() };
-        (self.has_dnat() && self.source.ip() == frontend.ip())
-            .then_some(Entry { connection, state: self.state })
+        let connection = Connection {
+            client,
+            frontend,
+            backend: self.destination,
+            source_port: self.source.port(),
+        };
+        (self.has_dnat() && self.source.ip() == frontend.ip()).then_some(Entry {
+            connection,
+            state: self.state,
+        })
     }
 }
 
 fn tcp_state(entry: &[u8]) -> Option<u8> {
     let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, CTA_PROTOINFO_TCP).next()?;
-    attributes(tcp, CTA_PROTOINFO_TCP_STATE).next()?.first().copied()
+    attributes(tcp, CTA_PROTOINFO_TCP_STATE)
+        .next()?
+        .first()
+        .copied()
 }
 
-/// The source and the destination of one direction. `None` if it is not TCP, or has a zone of its own.
+/// The source and the destination of one direction. `None` if it is not TCP, or has a zone of its
+/// own.
 fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
-    let tuple = attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
-    let (addresses, ports) =
-        (attributes(tuple, CTA_TUPLE_IP).next()?, attributes(tuple, CTA_TUPLE_PROTO).next()?);
+    let tuple =
+        attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
+    let (addresses, ports) = (
+        attributes(tuple, CTA_TUPLE_IP).next()?,
+        attributes(tuple, CTA_TUPLE_PROTO).next()?,
+    );
     attributes(ports, CTA_PROTO_NUM).find(|number| *number == [Transport::Tcp.number()])?;
     let end = |ipv4, ipv6, port| {
-        let ipv4 = attributes(addresses, ipv4).next().and_then(|bytes| <[u8; 4]>::try_from(bytes).ok());
-        let ipv6 = attributes(addresses, ipv6).next().and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
+        let ipv4 = attributes(addresses, ipv4)
+            .next()
+            .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok());
+        let ipv6 = attributes(addresses, ipv6)
+            .next()
+            .and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
         let port = u16::from_be_bytes(attributes(ports, port).next()?.try_into().ok()?);
-        Some(SocketAddr::new(ipv4.map(IpAddr::from).or(ipv6.map(IpAddr::from))?, port))
+        Some(SocketAddr::new(
+            ipv4.map(IpAddr::from).or(ipv6.map(IpAddr::from))?,
+            port,
+        ))
     };
     let source = end(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?;
-    Some((source, end(CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT)?))
+    Some((
+        source,
+        end(CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT)?,
+    ))
 }
 
-/// A request that removes an entry of a dump, but no newer one of the same client port. `None` if a last
-/// acknowledgement is still due.
+/// A request that removes an entry of a dump, but no newer one of the same client port. `None` if a
+/// last acknowledgement is still due.
 fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
-    if !matches!(tcp_state(entry)?, TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE) {
+    if !matches!(
+        tcp_state(entry)?,
+        TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE
+    ) {
         return None;
     }
     let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
-    let key = tuple(CTA_TUPLE_ORIG, client, frontend).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
+    let key =
+        tuple(CTA_TUPLE_ORIG, client, frontend).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
     Some(message(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
 }
 
-/// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last
-/// one.
+/// The changes as one request. The sequence number of a change is its index. The kernel
+/// acknowledges only the last one.
 pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (index, change) in changes.iter().enumerate() {
@@ -325,14 +403,20 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, LIFETIME.as_secs() as u32);
         let any_sequence = |key: Attributes| key.append(&liberal(Attributes::new()));
         let (kind, flags, attributes) = match change {
-            KernelChange::Add(connection) => {
-                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection))
-            }
+            KernelChange::Add(connection) => (
+                IPCTNL_MSG_CT_NEW,
+                NLM_F_CREATE | NLM_F_EXCL,
+                established(renewed(key), connection),
+            ),
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
-        let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
+        let flags = if index + 1 == changes.len() {
+            flags | NLM_F_ACK
+        } else {
+            flags
+        };
         let family = Version::of(frontend.ip()).family;
         bytes.extend(message(kind, flags, index, [family, 0, 0, 0], &attributes));
     }
@@ -341,41 +425,68 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
 
 /// Completes the entry of a forwarded connection.
 fn established(entry: Attributes, connection: &Connection) -> Attributes {
-    let Connection { client, frontend, backend, source_port } = *connection;
+    let Connection {
+        client,
+        frontend,
+        backend,
+        source_port,
+    } = *connection;
     entry
         // The reply as it is without NAT. The kernel applies DNAT and SNAT to it.
         .append(&tuple(CTA_TUPLE_REPLY, frontend, client))
         .number(CTA_STATUS, IPS_CONFIRMED | IPS_ASSURED | IPS_SEEN_REPLY)
-        .append(&liberal(Attributes::new().bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED])))
+        .append(&liberal(
+            Attributes::new().bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED]),
+        ))
         .nested(CTA_NAT_DST, &nat_range(backend))
-        .nested(CTA_NAT_SRC, &nat_range(SocketAddr::new(frontend.ip(), source_port)))
+        .nested(
+            CTA_NAT_SRC,
+            &nat_range(SocketAddr::new(frontend.ip(), source_port)),
+        )
 }
 
 fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Attributes {
-    let (source, destination) =
-        if to.is_ipv4() { (CTA_IP_V4_SRC, CTA_IP_V4_DST) } else { (CTA_IP_V6_SRC, CTA_IP_V6_DST) };
-    let addresses = Attributes::new().bytes(source, &octets(from.ip())).bytes(destination, &octets(to.ip()));
+    let (source, destination) = if to.is_ipv4() {
+        (CTA_IP_V4_SRC, CTA_IP_V4_DST)
+    } else {
+        (CTA_IP_V6_SRC, CTA_IP_V6_DST)
+    };
+    let addresses = Attributes::new()
+        .bytes(source, &octets(from.ip()))
+        .bytes(destination, &octets(to.ip()));
     let ports = Attributes::new()
         .bytes(CTA_PROTO_NUM, &[Transport::Tcp.number()])
         .bytes(CTA_PROTO_SRC_PORT, &from.port().to_be_bytes())
         .bytes(CTA_PROTO_DST_PORT, &to.port().to_be_bytes());
-    let tuple = Attributes::new().nested(CTA_TUPLE_IP, &addresses).nested(CTA_TUPLE_PROTO, &ports);
+    let tuple = Attributes::new()
+        .nested(CTA_TUPLE_IP, &addresses)
+        .nested(CTA_TUPLE_PROTO, &ports);
     Attributes::new().nested(kind, &tuple)
 }
 
 fn nat_range(to: SocketAddr) -> Attributes {
     let port = Attributes::new().bytes(CTA_PROTONAT_PORT_MIN, &to.port().to_be_bytes());
-    let address = if to.is_ipv4() { CTA_NAT_V4_MINIP } else { CTA_NAT_V6_MINIP };
-    Attributes::new().bytes(address, &octets(to.ip())).nested(CTA_NAT_PROTO, &port)
+    let address = if to.is_ipv4() {
+        CTA_NAT_V4_MINIP
+    } else {
+        CTA_NAT_V6_MINIP
+    };
+    Attributes::new()
+        .bytes(address, &octets(to.ip()))
+        .nested(CTA_NAT_PROTO, &port)
 }
 
 /// Completes the TCP state of an entry, so that it accepts any sequence number in both directions.
 fn liberal(tcp: Attributes) -> Attributes {
     // The flags, and their mask.
     let flags = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
-    let tcp =
-        tcp.bytes(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &flags).bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &flags);
-    Attributes::new().nested(CTA_PROTOINFO, &Attributes::new().nested(CTA_PROTOINFO_TCP, &tcp))
+    let tcp = tcp
+        .bytes(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &flags)
+        .bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &flags);
+    Attributes::new().nested(
+        CTA_PROTOINFO,
+        &Attributes::new().nested(CTA_PROTOINFO_TCP, &tcp),
+    )
 }
 
 #[cfg(test)]
@@ -418,21 +529,50 @@ mod tests {
     fn an_entry_has_dnat_and_snat_and_its_state() {
         for addresses in [
             ["192.0.2.1:40000", "192.0.2.69:80", "192.0.2.11:8080"],
-            ["[2001:db8::1]:40000", "[2001:db8::69]:80", "[2001:db8::11]:8080"],
+            [
+                "[2001:db8::1]:40000",
+                "[2001:db8::69]:80",
+                "[2001:db8::11]:8080",
+            ],
         ] {
-            let [client, frontend, backend] = addresses.map(|text| text.parse().expect("an address"));
-            let connection = Connection { client, frontend, backend, source_port: 40_001 };
+            let [client, frontend, backend] =
+                addresses.map(|text| text.parse().expect("an address"));
+            let connection = Connection {
+                client,
+                frontend,
+                backend,
+                source_port: 40_001,
+            };
             let source = connection.reply_key().frontend;
             let state = |status, mark| {
-                let entry = read_entry(&entry(&connection, source, status, mark)).expect("it is forwarded");
+                let entry =
+                    read_entry(&entry(&connection, source, status, mark)).expect("it is forwarded");
                 assert_eq!(entry.connection, connection);
                 entry.state
             };
-            let states = [state(IPS_CONFIRMED, 0), state(IPS_ASSURED, 0), state(IPS_ASSURED, ENDED)];
-            assert_eq!(states, [EntryState::Opening, EntryState::Open, EntryState::Ended]);
-            let direct = Connection { backend: frontend, ..connection };
-            assert_eq!(read_entry(&entry(&direct, source, IPS_ASSURED, 0)), None, "without DNAT");
-            assert_eq!(read_entry(&entry(&connection, client, IPS_ASSURED, 0)), None, "without SNAT");
+            let states = [
+                state(IPS_CONFIRMED, 0),
+                state(IPS_ASSURED, 0),
+                state(IPS_ASSURED, ENDED),
+            ];
+            assert_eq!(
+                states,
+                [EntryState::Opening, EntryState::Open, EntryState::Ended]
+            );
+            let direct = Connection {
+                backend: frontend,
+                ..connection
+            };
+            assert_eq!(
+                read_entry(&entry(&direct, source, IPS_ASSURED, 0)),
+                None,
+                "without DNAT"
+            );
+            assert_eq!(
+                read_entry(&entry(&connection, client, IPS_ASSURED, 0)),
+                None,
+                "without SNAT"
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! The rule for conntrack entries: which ones contradict the desired state, and what repairs them.
 //!
-//! The kernel chooses a backend once per entry, and keeps the entry while packets pass. So new DNAT rules don't
-//! reach a client that repeats its SYN.
+//! The kernel chooses a backend once per entry, and keeps the entry while packets pass. So new DNAT
+//! rules don't reach a client that repeats its SYN.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use std::time::Duration;
 use super::conntrack::{ConntrackEntry, EntryState, LIFETIME};
 use super::protocol::{DesiredState, Frontend};
 
-/// How long a half-closed connection lasts without a packet, if its service sets no timeout. kube-proxy has the
-/// same time.
+/// How long a half-closed connection lasts without a packet, if its service sets no timeout.
+/// kube-proxy has the same time.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A packet gives a half-closed entry the kernel's timeout of 60 s, and a renewal gives it five days. An entry with
-/// more than this time left has had no packet since its renewal.
+/// A packet gives a half-closed entry the kernel's timeout of 60 s, and a renewal gives it five
+/// days. An entry with more than this time left has had no packet since its renewal.
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
 /// The longest timeout of a service. A renewed entry then still has more than [`RENEWED`] left.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
@@ -30,27 +30,39 @@ pub(super) enum Repair {
 }
 
 impl DesiredState {
-    /// The frontends whose VIP this node holds. Only the holder ends connections: another node may not reach their
-    /// backend.
+    /// The frontends whose VIP this node holds. Only the holder ends connections: another node may
+    /// not reach their backend.
     pub(super) fn held_frontends(&self) -> impl Iterator<Item = &Frontend> {
-        self.frontends.iter().filter(|frontend| self.held.contains(&frontend.address.ip()))
+        self.frontends
+            .iter()
+            .filter(|frontend| self.held.contains(&frontend.address.ip()))
     }
 
     fn held_frontend(&self, address: SocketAddr) -> Option<&Frontend> {
         let is_held = self.held.contains(&address.ip());
-        is_held.then(|| self.frontends.iter().find(|frontend| frontend.address == address))?
+        is_held.then(|| {
+            self.frontends
+                .iter()
+                .find(|frontend| frontend.address == address)
+        })?
     }
 
     /// What an entry of a dump needs; `None` if it is right.
     pub(super) fn repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
-        let (frontend, is_opening) =
-            (&self.held_frontend(entry.key.frontend), entry.state == EntryState::Opening);
+        let (frontend, is_opening) = (
+            &self.held_frontend(entry.key.frontend),
+            entry.state == EntryState::Opening,
+        );
         if entry.forwarded().is_none() {
             // The entry is older than the rules. A connection that works continues.
-            return (is_opening && (*frontend)?.usable_backends().next().is_some()).then_some(Repair::Remove);
+            return (is_opening && (*frontend)?.usable_backends().next().is_some())
+                .then_some(Repair::Remove);
         }
         let Some(frontend) = frontend else {
-            return entry.time_left.filter(|left| *left < MIN_TIME_LEFT).map(|_| Repair::Renew);
+            return entry
+                .time_left
+                .filter(|left| *left < MIN_TIME_LEFT)
+                .map(|_| Repair::Renew);
         };
         if is_opening && !entry.is_replied && !frontend.backends.contains(&entry.destination) {
             return Some(Repair::Remove);
@@ -59,12 +71,15 @@ impl DesiredState {
         if time_left <= RENEWED {
             return Some(Repair::Renew);
         }
-        let timeout = frontend.timeout.unwrap_or(HALF_CLOSED_TIMEOUT).min(MAX_TIMEOUT);
+        let timeout = frontend
+            .timeout
+            .unwrap_or(HALF_CLOSED_TIMEOUT)
+            .min(MAX_TIMEOUT);
         (LIFETIME.saturating_sub(time_left) > timeout).then_some(Repair::Remove)
     }
 
-    /// Whether a NAT rule of another program has got an entry that the forwarder's rules should have. No other node
-    /// can continue such a connection.
+    /// Whether a NAT rule of another program has got an entry that the forwarder's rules should
+    /// have. No other node can continue such a connection.
     pub(super) fn is_overridden(&self, entry: &ConntrackEntry) -> bool {
         entry.state == EntryState::Open
             && entry.has_dnat()
@@ -95,39 +110,95 @@ mod tests {
             ..Frontend::of(address, ready)
         };
         let frontends = [held, elsewhere].map(frontend).into();
-        let desired = DesiredState { frontends, held: [held.ip()].into(), ..DesiredState::default() };
+        let desired = DesiredState {
+            frontends,
+            held: [held.ip()].into(),
+            ..DesiredState::default()
+        };
 
         let open = |frontend, backend| {
-            let entry = ConntrackEntry::of(Connection { client, frontend, backend, source_port: 40_000 });
-            ConntrackEntry { source: if backend == frontend { client } else { entry.source }, ..entry }
+            let entry = ConntrackEntry::of(Connection {
+                client,
+                frontend,
+                backend,
+                source_port: 40_000,
+            });
+            ConntrackEntry {
+                source: if backend == frontend {
+                    client
+                } else {
+                    entry.source
+                },
+                ..entry
+            }
         };
         let opening = |backend, is_replied| ConntrackEntry {
             state: EntryState::Opening,
             is_replied,
             ..open(held, backend)
         };
-        let with_time =
-            |entry, seconds| ConntrackEntry { time_left: Some(Duration::from_secs(seconds)), ..entry };
-        let half_closed = ConntrackEntry { is_half_closed: true, ..open(held, ready) };
-        let masqueraded = ConntrackEntry { source: address(21, 40_000), ..open(held, ready) };
+        let with_time = |entry, seconds| ConntrackEntry {
+            time_left: Some(Duration::from_secs(seconds)),
+            ..entry
+        };
+        let half_closed = ConntrackEntry {
+            is_half_closed: true,
+            ..open(held, ready)
+        };
+        let masqueraded = ConntrackEntry {
+            source: address(21, 40_000),
+            ..open(held, ready)
+        };
         let rows = [
             ("a connection", open(held, ready), None),
             ("a replica", open(elsewhere, ready), None),
-            ("a replica that expires soon", with_time(open(elsewhere, ready), 9), Some(Renew)),
-            ("a connection of a backend that is gone", open(held, gone), None),
+            (
+                "a replica that expires soon",
+                with_time(open(elsewhere, ready), 9),
+                Some(Renew),
+            ),
+            (
+                "a connection of a backend that is gone",
+                open(held, gone),
+                None,
+            ),
             ("a connection of the proxy", open(held, held), None),
             ("an attempt", opening(ready, false), None),
-            ("an attempt from before the rules", opening(held, false), Some(Remove)),
-            ("an attempt at a drained backend", opening(drained, false), Some(Remove)),
+            (
+                "an attempt from before the rules",
+                opening(held, false),
+                Some(Remove),
+            ),
+            (
+                "an attempt at a drained backend",
+                opening(drained, false),
+                Some(Remove),
+            ),
             ("the same with a reply", opening(drained, true), None),
-            ("a half-closed connection", with_time(half_closed, 55), Some(Renew)),
-            ("the same after 80 s", with_time(half_closed, 432_000 - 80), None),
-            ("the same after 100 s", with_time(half_closed, 432_000 - 100), Some(Remove)),
+            (
+                "a half-closed connection",
+                with_time(half_closed, 55),
+                Some(Renew),
+            ),
+            (
+                "the same after 80 s",
+                with_time(half_closed, 432_000 - 80),
+                None,
+            ),
+            (
+                "the same after 100 s",
+                with_time(half_closed, 432_000 - 100),
+                Some(Remove),
+            ),
             ("a masqueraded connection", masqueraded, None),
         ];
         for (name, entry, repair) in rows {
             assert_eq!(desired.repair(&entry), repair, "{name}");
-            assert_eq!(desired.is_overridden(&entry), entry == masqueraded, "{name}");
+            assert_eq!(
+                desired.is_overridden(&entry),
+                entry == masqueraded,
+                "{name}"
+            );
         }
     }
 }

@@ -9,7 +9,8 @@ use chinthe_core::timing::SLOWEST;
 
 use super::protocol::{Connection, DesiredState};
 
-/// Fails with a message for the operator if the configuration doesn't name a part of the desired state.
+/// Fails with a message for the operator if the configuration doesn't name a part of the desired
+/// state.
 pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String> {
     if desired.longest_lease > SLOWEST.longest_lease() {
         return Err("no configuration has such long leases".into());
@@ -18,21 +19,32 @@ pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String>
     for frontend in &desired.frontends {
         let address = frontend.address;
         if !has_at(scope, address, Named::Forwarded) {
-            return Err(format!("the configuration has no forwarded service at {address}"));
+            return Err(format!(
+                "the configuration has no forwarded service at {address}"
+            ));
         }
         let mut backends = frontend.backends.iter().chain(&frontend.all_backends);
         if let Some(backend) = backends.find(|backend| !has_backend(scope, address, **backend)) {
-            return Err(format!("the configuration has no backend {backend} for {address}"));
+            return Err(format!(
+                "the configuration has no backend {backend} for {address}"
+            ));
         }
     }
     Ok(())
 }
 
-/// Whether a peer's connection may get a conntrack entry. Its backend can be any other machine: a reload may have
-/// removed it before this node started.
+/// Whether a peer's connection may get a conntrack entry. Its backend can be any other machine: a
+/// reload may have removed it before this node started.
 pub(super) fn allows(scope: &Scope, connection: &Connection) -> bool {
-    let Connection { client, frontend, backend, source_port } = *connection;
-    [client, backend].iter().all(|end| end.is_ipv4() == frontend.is_ipv4())
+    let Connection {
+        client,
+        frontend,
+        backend,
+        source_port,
+    } = *connection;
+    [client, backend]
+        .iter()
+        .all(|end| end.is_ipv4() == frontend.is_ipv4())
         && source_port >= FIRST_SOURCE_PORT
         && has_at(scope, frontend, Named::Forwarded)
         && (has_backend(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
@@ -45,10 +57,12 @@ fn has_backend(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool
         || (has_name(Some(backend.port())) || has_name(None)) && !ThisHost.is_local(backend.ip())
 }
 
-/// Whether `frontend` is at a VIP, and the scope has `named` for a `listen` address that includes it.
+/// Whether `frontend` is at a VIP, and the scope has `named` for a `listen` address that includes
+/// it.
 fn has_at(scope: &Scope, frontend: SocketAddr, named: impl Fn(SocketAddr) -> Named) -> bool {
     let any = SocketAddr::new(Version::of(frontend.ip()).any_address(), frontend.port());
-    scope.has(&Named::Vip(frontend.ip())) && [frontend, any].into_iter().any(|at| scope.has(&named(at)))
+    scope.has(&Named::Vip(frontend.ip()))
+        && [frontend, any].into_iter().any(|at| scope.has(&named(at)))
 }
 
 #[cfg(test)]
@@ -80,14 +94,27 @@ mod tests {
             ("192.0.2.69:81", "0.0.0.0:8081", [false, false]),
             ("192.0.2.69:81", "127.0.0.2:8081", [false, false]),
         ] {
-            let [frontend, backend] = [frontend, backend].map(|text| text.parse().expect("an address"));
-            let desired =
-                DesiredState { frontends: vec![Frontend::of(frontend, backend)], ..DesiredState::default() };
-            let connection =
-                Connection { client: ([192, 0, 2, 1], 5000).into(), frontend, backend, source_port: 5000 };
+            let [frontend, backend] =
+                [frontend, backend].map(|text| text.parse().expect("an address"));
+            let desired = DesiredState {
+                frontends: vec![Frontend::of(frontend, backend)],
+                ..DesiredState::default()
+            };
+            let connection = Connection {
+                client: ([192, 0, 2, 1], 5000).into(),
+                frontend,
+                backend,
+                source_port: 5000,
+            };
             let results = [check(&scope, &desired).is_ok(), allows(&scope, &connection)];
             assert_eq!(results, expected, "{frontend} to {backend}");
-            assert!(!allows(&scope, &Connection { source_port: 443, ..connection }));
+            assert!(!allows(
+                &scope,
+                &Connection {
+                    source_port: 443,
+                    ..connection
+                }
+            ));
         }
     }
 }

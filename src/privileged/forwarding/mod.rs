@@ -1,5 +1,5 @@
-//! `forward = "kernel"`: the kernel forwards the TCP connections of a service by NAT, and they continue when a
-//! node dies.
+//! `forward = "kernel"`: the kernel forwards the TCP connections of a service by NAT, and they
+//! continue when a node dies.
 //!
 //! ```text
 //!   daemon ── desired state, peers' messages ──> forwarder ── netlink ──> kernel: NAT rules, conntrack entries
@@ -17,7 +17,8 @@
 //! | `limits` | the comparison of the daemon's orders with the launcher's configuration |
 //! | `process`, `reporter` | the loop that connects these parts, and its reports to the daemon |
 //!
-//! If the forwarder dies, the kernel continues to forward, and the next forwarder begins with a conntrack dump.
+//! If the forwarder dies, the kernel continues to forward, and the next forwarder begins with a
+//! conntrack dump.
 
 mod conntrack;
 mod expected;
@@ -48,7 +49,9 @@ pub(crate) use self::settings::has_safe_flowtables;
 pub use self::settings::{conntrack_setting, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
-pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order};
+pub use self::protocol::{
+    Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order,
+};
 
 // For the simulator.
 pub use self::conntrack::{Entry, EntryState};
@@ -62,11 +65,18 @@ pub fn main() -> ExitCode {
 
 /// The fuzzing target: handles the bytes as messages of a peer, and as a conntrack entry.
 pub fn fuzz(bytes: &[u8]) {
-    let (peer, now, mut replica) = (IpAddr::from([192, 0, 2, 22]), Instant::now(), Replica::default());
+    let (peer, now, mut replica) = (
+        IpAddr::from([192, 0, 2, 22]),
+        Instant::now(),
+        Replica::default(),
+    );
     replica.set_peers(&[peer].into(), || 0);
     for message in decode(bytes).unwrap_or_default() {
         replica.handle_message(peer, message, now);
-        let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes(usize::MAX)));
+        let _ = (
+            replica.due_messages(now),
+            conntrack::encode(&replica.take_kernel_changes(usize::MAX)),
+        );
     }
     let _ = conntrack::ConntrackEntry::read(bytes);
 }

@@ -1,5 +1,5 @@
-//! The forwarder's own process. It passes orders and conntrack events to the [`Reconciler`], and carries out the
-//! changes that result.
+//! The forwarder's own process. It passes orders and conntrack events to the [`Reconciler`], and
+//! carries out the changes that result.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,8 +20,8 @@ use super::reporter::Reporter;
 use super::rules::Rules;
 use super::settings::own_addresses;
 
-/// After an event the process waits this long for more events, which saves most of its work under load. So other
-/// nodes get a new connection this much later.
+/// After an event the process waits this long for more events, which saves most of its work under
+/// load. So other nodes get a new connection this much later.
 const GATHERING_TIME: Duration = Duration::from_millis(5);
 /// The longest sleep while a connection is young, or a peer has not confirmed a message.
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
@@ -40,7 +40,10 @@ pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Resu
         conntrack: Conntrack::open()?,
         rules: Rules::open()?,
         reconciler: Reconciler::new(Instant::now()),
-        reporter: Reporter::new(drops::dropping_forwarded().unwrap_or_default(), Instant::now()),
+        reporter: Reporter::new(
+            drops::dropping_forwarded().unwrap_or_default(),
+            Instant::now(),
+        ),
         is_stopped: false,
     };
     process.run()
@@ -76,7 +79,8 @@ impl ForwarderProcess {
             self.rules.maintain(&self.reconciler.desired);
             self.change_kernel(BACKLOG_PER_ROUND)?;
             let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
-            self.reporter.send(&self.channel, &mut self.reconciler, missing, Instant::now());
+            self.reporter
+                .send(&self.channel, &mut self.reconciler, missing, Instant::now());
             if self.reconciler.is_comparison_due(Instant::now()) {
                 self.compare()?;
             }
@@ -87,8 +91,9 @@ impl ForwarderProcess {
         }
     }
 
-    /// Removes the rules some time after the daemon's death. Until the VIPs have left this node, the kernel needs
-    /// the rules: without them it would reset the connections. The next forwarder replaces them.
+    /// Removes the rules some time after the daemon's death. Until the VIPs have left this node,
+    /// the kernel needs the rules: without them it would reset the connections. The next forwarder
+    /// replaces them.
     fn clean_up_after_lease(mut self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
@@ -109,8 +114,13 @@ impl ForwarderProcess {
 
     fn wait(&self) -> io::Result<()> {
         let replica = &self.reconciler.replica;
-        let is_busy = replica.unconfirmed() > 0 || replica.has_young() || self.conntrack.has_removals();
-        let sockets = [self.channel.as_fd(), self.rules.as_fd(), self.conntrack.as_fd()];
+        let is_busy =
+            replica.unconfirmed() > 0 || replica.has_young() || self.conntrack.has_removals();
+        let sockets = [
+            self.channel.as_fd(),
+            self.rules.as_fd(),
+            self.conntrack.as_fd(),
+        ];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
         let [others @ .., events] = &mut polled;
@@ -145,7 +155,8 @@ impl ForwarderProcess {
             Order::Deliver { from, message } => {
                 // A node with another version can send something else.
                 for message in decode(&message).unwrap_or_default() {
-                    self.reconciler.handle_message(from, message, &self.scope, Instant::now());
+                    self.reconciler
+                        .handle_message(from, message, &self.scope, Instant::now());
                 }
             }
         }
@@ -154,15 +165,23 @@ impl ForwarderProcess {
 
     fn set_desired(&mut self, desired: DesiredState) -> io::Result<()> {
         let refusal = limits::check(&self.scope, &desired).err();
-        self.refusal = refusal.map(|reason| Missing { reason, hint: OUT_OF_SCOPE.into() });
+        self.refusal = refusal.map(|reason| Missing {
+            reason,
+            hint: OUT_OF_SCOPE.into(),
+        });
         if self.refusal.is_some() {
             return Ok(());
         }
         if desired.frontends != self.reconciler.desired.frontends || !self.rules.are_installed {
             self.rules.install(&desired);
         }
-        self.reconciler.replica.set_peers(&desired.peers, || u64::from_ne_bytes(random()));
-        if self.reconciler.set_desired(desired, own_addresses(), Instant::now()) {
+        self.reconciler
+            .replica
+            .set_peers(&desired.peers, || u64::from_ne_bytes(random()));
+        if self
+            .reconciler
+            .set_desired(desired, own_addresses(), Instant::now())
+        {
             // Before the next order: another node may ask for all connections.
             self.compare()?;
         }
@@ -171,12 +190,15 @@ impl ForwarderProcess {
 
     fn read_events(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        let has_lost = self.conntrack.read_events(|entry| self.reconciler.handle_event(&entry, now))?;
+        let has_lost = self
+            .conntrack
+            .read_events(|entry| self.reconciler.handle_event(&entry, now))?;
         self.reconciler.findings.has_lost_events |= has_lost;
         Ok(())
     }
 
-    /// Compares a conntrack dump with the open connections and the desired state, and repairs the difference.
+    /// Compares a conntrack dump with the open connections and the desired state, and repairs the
+    /// difference.
     fn compare(&mut self) -> io::Result<()> {
         let began = Instant::now();
         self.conntrack.resize_event_buffer();
@@ -184,19 +206,26 @@ impl ForwarderProcess {
         // The dump must not lack the entries of the backlog, which would count as expired.
         self.change_kernel(usize::MAX)?;
         let dump = self.conntrack.dump(self.reconciler.replica.needs_ended())?;
-        let comparison = self.reconciler.begin_comparison(dump, own_addresses(), began);
+        let comparison = self
+            .reconciler
+            .begin_comparison(dump, own_addresses(), began);
         self.change_kernel(0)?;
         self.read_events()?;
-        self.reconciler.finish_comparison(comparison, Instant::now());
+        self.reconciler
+            .finish_comparison(comparison, Instant::now());
         self.change_kernel(0)
     }
 
-    /// Removes closed connections through VIPs that have moved away. Their clients may use the same ports again on
-    /// the new holder. If the VIP returned before such a connection is replicated, the old entry would send its
-    /// packets to the wrong backend.
+    /// Removes closed connections through VIPs that have moved away. Their clients may use the same
+    /// ports again on the new holder. If the VIP returned before such a connection is replicated,
+    /// the old entry would send its packets to the wrong backend.
     fn remove_closed_connections(&mut self) -> io::Result<()> {
-        if !self.conntrack.has_removals() && std::mem::take(&mut self.reconciler.has_closed_connections) {
-            let are_all = self.conntrack.queue_closed(|closed| self.reconciler.is_held_elsewhere(closed))?;
+        if !self.conntrack.has_removals()
+            && std::mem::take(&mut self.reconciler.has_closed_connections)
+        {
+            let are_all = self
+                .conntrack
+                .queue_closed(|closed| self.reconciler.is_held_elsewhere(closed))?;
             // The others get another turn after the next comparison.
             self.reconciler.findings.has_unfinished_closes |= !are_all;
         }
@@ -210,7 +239,9 @@ impl ForwarderProcess {
             if !refused.is_empty() {
                 // The client may have begun a newer connection, which must stay.
                 self.read_events()?;
-                let refused = self.conntrack.apply(&self.reconciler.replace_entries(&refused))?;
+                let refused = self
+                    .conntrack
+                    .apply(&self.reconciler.replace_entries(&refused))?;
                 self.reconciler.port_conflicts.extend(refused);
             }
         }

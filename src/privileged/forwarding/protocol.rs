@@ -30,20 +30,26 @@ pub struct DesiredState {
 pub struct Frontend {
     /// Where clients connect.
     pub address: SocketAddr,
-    /// The backends in the order in which they get connections. One with twice the weight of another occurs twice as often.
+    /// The backends in the order in which they get connections. One with twice the weight of
+    /// another occurs twice as often.
     pub backends: Vec<SocketAddr>,
     /// All backends, also those that get no new connections but may have open ones.
     pub all_backends: BTreeSet<SocketAddr>,
-    /// A backend waits for its first health check. Without `backends`, clients then get no reply instead of a refusal, and try again.
+    /// A backend waits for its first health check. Without `backends`, clients then get no reply
+    /// instead of a refusal, and try again.
     pub has_unchecked: bool,
     /// How long a half-closed connection lasts without a packet; `None` for the default.
     pub timeout: Option<Duration>,
 }
 
 impl Frontend {
-    /// The [`backends`](Self::backends) of the frontend's IP version. The kernel has no NAT between the versions.
+    /// The [`backends`](Self::backends) of the frontend's IP version. The kernel has no NAT between
+    /// the versions.
     pub(super) fn usable_backends(&self) -> impl Iterator<Item = SocketAddr> {
-        self.backends.iter().copied().filter(|backend| backend.is_ipv4() == self.address.is_ipv4())
+        self.backends
+            .iter()
+            .copied()
+            .filter(|backend| backend.is_ipv4() == self.address.is_ipv4())
     }
 }
 
@@ -52,7 +58,13 @@ impl Frontend {
     /// A frontend with one backend.
     pub(super) fn of(address: SocketAddr, backend: SocketAddr) -> Self {
         let (backends, all_backends) = (vec![backend], [backend].into());
-        Self { address, backends, all_backends, has_unchecked: false, timeout: None }
+        Self {
+            address,
+            backends,
+            all_backends,
+            has_unchecked: false,
+            timeout: None,
+        }
     }
 }
 
@@ -95,7 +107,8 @@ pub enum ForwarderReport {
 pub struct ForwarderState {
     /// Why the kernel does not forward; `None` if it does.
     pub missing: Option<Missing>,
-    /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
+    /// The chains of the host's firewall that dropped forwarded packets by default when the
+    /// forwarder started.
     pub dropping_chains: Vec<String>,
     /// A frontend with connections that a NAT rule of another program has translated.
     pub overridden: Option<SocketAddr>,
@@ -103,7 +116,8 @@ pub struct ForwarderState {
     pub transfers: Transfers,
     /// The time until the slowest peer confirms a change.
     pub delay: Duration,
-    /// How many changes of connections a peer has not confirmed yet. If this node died now, these connections would end.
+    /// How many changes of connections a peer has not confirmed yet. If this node died now, these
+    /// connections would end.
     pub unconfirmed: u64,
     /// The connections of each frontend to each backend.
     pub counts: Vec<Count>,
@@ -121,7 +135,10 @@ pub struct Missing {
 impl Missing {
     /// Before the first report of the forwarder.
     pub fn starting() -> Self {
-        Self { reason: "the forwarder has just started".into(), hint: "ask again in a few seconds".into() }
+        Self {
+            reason: "the forwarder has just started".into(),
+            hint: "ask again in a few seconds".into(),
+        }
     }
 }
 
@@ -155,12 +172,18 @@ impl Connection {
     /// The key of an entry that has the backend's packets, whichever side has begun it.
     pub(super) fn reply_key(&self) -> Key {
         let frontend = SocketAddr::new(self.frontend.ip(), self.source_port);
-        Key { client: self.backend, frontend }
+        Key {
+            client: self.backend,
+            frontend,
+        }
     }
 
     /// What distinguishes this connection from all others.
     pub fn key(&self) -> Key {
-        Key { client: self.client, frontend: self.frontend }
+        Key {
+            client: self.client,
+            frontend: self.frontend,
+        }
     }
 }
 
@@ -174,7 +197,10 @@ pub struct Key {
 impl Key {
     /// The key of an entry that a packet from the frontend to the client has begun.
     pub(super) fn reversed(self) -> Self {
-        Self { client: self.frontend, frontend: self.client }
+        Self {
+            client: self.frontend,
+            frontend: self.client,
+        }
     }
 }
 

@@ -1,9 +1,11 @@
 //! The forwarder's decisions about conntrack entries. This module has no socket and no clock.
 //!
-//! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show everything, so from time
-//! to time a *comparison* checks a dump of all entries against the replica and the [`expected`](super::expected) entries.
+//! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show
+//! everything, so from time to time a *comparison* checks a dump of all entries against the replica
+//! and the [`expected`](super::expected) entries.
 //!
-//! The *backlog* is the work that the replica spreads over several rounds, such as the entries of a flush.
+//! The *backlog* is the work that the replica spreads over several rounds, such as the entries of a
+//! flush.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,12 +19,14 @@ use super::limits;
 use super::protocol::{Change, Connection, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
-/// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry
-/// for 60 s.
+/// The shortest and the longest time between two comparisons without a cause. The kernel keeps a
+/// half-closed entry for 60 s.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
-/// Within these limits, the time between two comparisons is so many times the duration of the last one.
+/// Within these limits, the time between two comparisons is so many times the duration of the last
+/// one.
 const COMPARE_FACTOR: u32 = 100;
-/// The same factor for comparisons after conntrack events, which other programs can cause at any rate.
+/// The same factor for comparisons after conntrack events, which other programs can cause at any
+/// rate.
 const URGENT_COMPARE_FACTOR: u32 = 5;
 
 /// The connections, what the daemon asks for, and what follows from both.
@@ -38,10 +42,11 @@ pub(super) struct Reconciler {
     pub(super) findings: Findings,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
-    /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
+    /// The kernel may have entries of closed connections through a VIP that this node does not hold
+    /// any more.
     pub(super) has_closed_connections: bool,
-    /// The connections that the kernel has refused twice. Another client has got the source port, or a backend's packet
-    /// has begun an entry before the rules existed.
+    /// The connections that the kernel has refused twice. Another client has got the source port,
+    /// or a backend's packet has begun an entry before the rules existed.
     pub(super) port_conflicts: Vec<Connection>,
 }
 
@@ -86,8 +91,8 @@ impl Reconciler {
         self.findings.overridden.or(self.overridden)
     }
 
-    /// Replaces the desired state. Returns whether a comparison has to follow at once, because the kernel may have
-    /// connections through a new frontend.
+    /// Replaces the desired state. Returns whether a comparison has to follow at once, because the
+    /// kernel may have connections through a new frontend.
     pub(super) fn set_desired(
         &mut self,
         desired: DesiredState,
@@ -98,7 +103,8 @@ impl Reconciler {
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
         self.replica.set_held(&desired.held, now);
         if !self.desired.held.is_subset(&desired.held) {
-            // The entries are replicas now, but have the timeouts of their last packets. More are on their way.
+            // The entries are replicas now, but have the timeouts of their last packets. More are
+            // on their way.
             (self.has_closed_connections, self.compare_at) = (true, now + RESYNC_DELAY);
         } else if !desired.held_frontends().eq(self.desired.held_frontends()) {
             self.compare_at = now;
@@ -107,12 +113,20 @@ impl Reconciler {
         has_other_frontends
     }
 
-    /// Handles a message of another node's forwarder. The daemon could have forged it, so new connections count only
-    /// within the `scope`.
-    pub(super) fn handle_message(&mut self, from: IpAddr, mut message: Message, scope: &Scope, now: Instant) {
+    /// Handles a message of another node's forwarder. The daemon could have forged it, so new
+    /// connections count only within the `scope`.
+    pub(super) fn handle_message(
+        &mut self,
+        from: IpAddr,
+        mut message: Message,
+        scope: &Scope,
+        now: Instant,
+    ) {
         if let Message::Changes { changes, .. } = &mut message {
             changes.retain(|change| match change {
-                Change::Open(connection) => self.replica.has(connection) || limits::allows(scope, connection),
+                Change::Open(connection) => {
+                    self.replica.has(connection) || limits::allows(scope, connection)
+                }
                 _ => true,
             });
         }
@@ -137,10 +151,13 @@ impl Reconciler {
         self.replica.handle_entry(&entry, now);
     }
 
-    /// Whether the entry is from a mid-stream pickup, and that of the right connection will probably replace it.
+    /// Whether the entry is from a mid-stream pickup, and that of the right connection will
+    /// probably replace it.
     fn is_wrong_pickup(&self, entry: &ConntrackEntry) -> bool {
         entry.is_picked_up
-            && entry.forwarded().is_some_and(|entry| self.replica.doubts_pickup(&entry.connection))
+            && entry
+                .forwarded()
+                .is_some_and(|entry| self.replica.doubts_pickup(&entry.connection))
     }
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
@@ -153,8 +170,9 @@ impl Reconciler {
             && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
 
-    /// Decides on the repairs for the entries of a dump. The caller then handles the waiting events, which may
-    /// explain why an entry is missing, and [finishes](Self::finish_comparison) the comparison.
+    /// Decides on the repairs for the entries of a dump. The caller then handles the waiting
+    /// events, which may explain why an entry is missing, and [finishes](Self::finish_comparison)
+    /// the comparison.
     pub(super) fn begin_comparison(
         &mut self,
         mut dump: Vec<ConntrackEntry>,
@@ -178,37 +196,58 @@ impl Reconciler {
         }
         for Entry { connection, .. } in &forwarded {
             if self.is_local_client_of_another_holder(connection) {
-                // The holder's replies can have begun a second entry, which got another port because of the first.
+                // The holder's replies can have begun a second entry, which got another port
+                // because of the first.
                 self.replica.remove_entry(connection.key());
                 self.replica.remove_entry(connection.key().reversed());
             }
         }
-        Comparison { began, findings, missing }
+        Comparison {
+            began,
+            findings,
+            missing,
+        }
     }
 
     /// Handles the missing entries whose events are lost, and schedules the next comparison.
     pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
-        let Comparison { began, findings, missing } = comparison;
-        // A missing entry has no conntrack event. After other deletions it counts as deleted, and is added again.
+        let Comparison {
+            began,
+            findings,
+            missing,
+        } = comparison;
+        // A missing entry has no conntrack event. After other deletions it counts as deleted, and
+        // is added again.
         let has_deletions = findings.has_deletions || self.findings.has_deletions;
-        let state = if has_deletions { EntryState::Deleted } else { EntryState::Expired };
+        let state = if has_deletions {
+            EntryState::Deleted
+        } else {
+            EntryState::Expired
+        };
         for connection in missing {
-            self.replica.handle_entry(&Entry { connection, state }, began);
+            self.replica
+                .handle_entry(&Entry { connection, state }, began);
         }
         self.overridden = findings.overridden;
         self.has_closed_connections |= findings.has_unfinished_closes;
         let time = now.duration_since(began);
         self.urgent_compare_at = began + time * URGENT_COMPARE_FACTOR;
-        self.compare_at = began + (time * COMPARE_FACTOR).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+        self.compare_at =
+            began + (time * COMPARE_FACTOR).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
     }
 
     /// Whether the connection is to one of the services, and this node does not hold its VIP.
     pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
         !self.desired.held.contains(&connection.frontend.ip())
-            && self.desired.frontends.iter().any(|frontend| frontend.address == connection.frontend)
+            && self
+                .desired
+                .frontends
+                .iter()
+                .any(|frontend| frontend.address == connection.frontend)
     }
 
-    /// The packets of such a client have to reach the holder as they are, so this host must have no NAT entry.
+    /// The packets of such a client have to reach the holder as they are, so this host must have no
+    /// NAT entry.
     fn is_local_client_of_another_holder(&self, connection: &Connection) -> bool {
         self.own_addresses.contains(&connection.client.ip()) && self.is_held_elsewhere(connection)
     }
@@ -223,15 +262,23 @@ impl Reconciler {
         changes
     }
 
-    /// The second attempt for connections that the kernel has refused. It has an entry of an earlier connection, or
-    /// has picked up a packet that came before the replica.
+    /// The second attempt for connections that the kernel has refused. It has an entry of an
+    /// earlier connection, or has picked up a packet that came before the replica.
     pub(super) fn replace_entries(&self, refused: &[Connection]) -> Vec<KernelChange> {
-        let open = refused.iter().filter(|connection| self.replica.has(connection));
-        open.flat_map(|connection| [KernelChange::Remove(connection.key()), KernelChange::Add(*connection)])
-            .collect()
+        let open = refused
+            .iter()
+            .filter(|connection| self.replica.has(connection));
+        open.flat_map(|connection| {
+            [
+                KernelChange::Remove(connection.key()),
+                KernelChange::Add(*connection),
+            ]
+        })
+        .collect()
     }
 
-    /// The changes that give each source port to the connection that may use it. This reads all connections.
+    /// The changes that give each source port to the connection that may use it. This reads all
+    /// connections.
     pub(super) fn resolve_port_conflicts(&mut self) -> Vec<[KernelChange; 3]> {
         let mut conflicts = std::mem::take(&mut self.port_conflicts);
         let owners = self.replica.port_owners(&conflicts);
@@ -240,7 +287,8 @@ impl Reconciler {
             self.replica.has(connection) && (is_owner || self.is_held_elsewhere(connection))
         });
         let replace = |connection: Connection| {
-            let [reply, original] = [connection.reply_key(), connection.key()].map(KernelChange::Remove);
+            let [reply, original] =
+                [connection.reply_key(), connection.key()].map(KernelChange::Remove);
             [reply, original, KernelChange::Add(connection)]
         };
         conflicts.into_iter().map(replace).collect()
@@ -262,17 +310,31 @@ mod tests {
     /// A connection of the client with this host number. All have the same source port.
     fn connection(client: u8) -> Connection {
         let (frontend, backend) = (address(69, 80), address(11, 80));
-        Connection { client: address(client, 40_000), frontend, backend, source_port: 40_000 }
+        Connection {
+            client: address(client, 40_000),
+            frontend,
+            backend,
+            source_port: 40_000,
+        }
     }
 
     fn entry(connection: Connection, state: EntryState) -> ConntrackEntry {
-        ConntrackEntry { state, ..ConntrackEntry::of(connection) }
+        ConntrackEntry {
+            state,
+            ..ConntrackEntry::of(connection)
+        }
     }
 
     fn desired(is_holder: bool) -> DesiredState {
-        let Connection { frontend, backend, .. } = connection(1);
+        let Connection {
+            frontend, backend, ..
+        } = connection(1);
         let held = is_holder.then_some(frontend.ip()).into_iter().collect();
-        DesiredState { frontends: vec![Frontend::of(frontend, backend)], held, ..DesiredState::default() }
+        DesiredState {
+            frontends: vec![Frontend::of(frontend, backend)],
+            held,
+            ..DesiredState::default()
+        }
     }
 
     fn own_addresses() -> BTreeSet<IpAddr> {
@@ -280,7 +342,10 @@ mod tests {
     }
 
     fn compare(reconciler: &mut Reconciler, open: &[Connection], now: Instant) {
-        let dump = open.iter().map(|connection| entry(*connection, EntryState::Open)).collect();
+        let dump = open
+            .iter()
+            .map(|connection| entry(*connection, EntryState::Open))
+            .collect();
         let comparison = reconciler.begin_comparison(dump, own_addresses(), now);
         reconciler.finish_comparison(comparison, now + Duration::from_millis(10));
     }
@@ -301,9 +366,15 @@ mod tests {
         assert!(!reconciler.is_comparison_due(now + 4 * SECOND));
         assert!(reconciler.is_comparison_due(now + 5 * SECOND));
         reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
-        assert!(!reconciler.is_comparison_due(now + SECOND), "the backlog comes first");
+        assert!(
+            !reconciler.is_comparison_due(now + SECOND),
+            "the backlog comes first"
+        );
         assert_eq!(reconciler.take_changes(usize::MAX), [Add(connection(1))]);
-        assert!(!reconciler.is_comparison_due(now), "comparisons get a fifth of the time at most");
+        assert!(
+            !reconciler.is_comparison_due(now),
+            "comparisons get a fifth of the time at most"
+        );
         assert!(reconciler.is_comparison_due(now + SECOND));
 
         let (mut reconciler, now) = started(true, &[]);
@@ -332,7 +403,10 @@ mod tests {
                 reconciler.take_changes(usize::MAX);
             }
             compare(&mut reconciler, &[deleted], now);
-            assert_eq!(reconciler.take_changes(usize::MAX).contains(&Add(missing)), has_deletions);
+            assert_eq!(
+                reconciler.take_changes(usize::MAX).contains(&Add(missing)),
+                has_deletions
+            );
             assert_eq!(reconciler.replica.has(&missing), has_deletions);
         }
     }
@@ -340,8 +414,17 @@ mod tests {
     #[test]
     fn a_mid_stream_pickup_does_not_replace_a_known_connection() {
         let (mut reconciler, now) = started(true, &[connection(1)]);
-        let wrong = Connection { source_port: 50_000, ..connection(1) };
-        reconciler.handle_event(&ConntrackEntry { is_picked_up: true, ..ConntrackEntry::of(wrong) }, now);
+        let wrong = Connection {
+            source_port: 50_000,
+            ..connection(1)
+        };
+        reconciler.handle_event(
+            &ConntrackEntry {
+                is_picked_up: true,
+                ..ConntrackEntry::of(wrong)
+            },
+            now,
+        );
         assert!(reconciler.replica.has(&connection(1)));
         // The client has begun another connection with a SYN.
         reconciler.handle_event(&ConntrackEntry::of(wrong), now);
@@ -353,7 +436,9 @@ mod tests {
         let (local, remote) = (connection(21), connection(1));
         let (mut reconciler, now) = started(true, &[local, remote]);
         reconciler.set_desired(desired(false), own_addresses(), now);
-        assert!(reconciler.has_closed_connections && reconciler.is_comparison_due(now + RESYNC_DELAY));
+        assert!(
+            reconciler.has_closed_connections && reconciler.is_comparison_due(now + RESYNC_DELAY)
+        );
         compare(&mut reconciler, &[local, remote], now);
         assert_eq!(
             reconciler.take_changes(usize::MAX),
@@ -368,7 +453,10 @@ mod tests {
         let (older, newer, ended) = (connection(1), connection(2), connection(3));
         let (mut reconciler, now) = started(true, &[older]);
         reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
-        assert_eq!(reconciler.replace_entries(&[older, ended]), [Remove(older.key()), Add(older)]);
+        assert_eq!(
+            reconciler.replace_entries(&[older, ended]),
+            [Remove(older.key()), Add(older)]
+        );
         reconciler.port_conflicts = vec![older, newer, ended];
         let expected = [Remove(newer.reply_key()), Remove(newer.key()), Add(newer)];
         assert_eq!(reconciler.resolve_port_conflicts(), [expected]);

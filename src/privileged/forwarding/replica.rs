@@ -1,8 +1,9 @@
 //! This node's replica of all connections of the cluster.
 //!
-//! Each node has the conntrack entries of all connections, also of those that another node forwards. So a takeover costs no time,
-//! however many there are: the kernel has an entry for each packet that arrives. The exception are *young* connections. Many end
-//! within milliseconds, so a holder sends a connection only after [`REPLICATION_AGE`], or when it releases the VIP.
+//! Each node has the conntrack entries of all connections, also of those that another node
+//! forwards. So a takeover costs no time, however many there are: the kernel has an entry for each
+//! packet that arrives. The exception are *young* connections. Many end within milliseconds, so a
+//! holder sends a connection only after [`REPLICATION_AGE`], or when it releases the VIP.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -13,15 +14,16 @@ use super::protocol::{Change, Connection, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use chinthe_core::Transfers;
 
-/// The last changes of a failed holder may have reached only some nodes. So its successor sends all connections again, after this
-/// time, when none of these changes is on its way any more.
+/// The last changes of a failed holder may have reached only some nodes. So its successor sends all
+/// connections again, after this time, when none of these changes is on its way any more.
 pub(super) const RESYNC_DELAY: Duration = Duration::from_millis(500);
 /// A holder sends a connection to the other nodes at this age.
 const REPLICATION_AGE: Duration = Duration::from_millis(30);
-/// A peer's bulk sync can lack the connections of this time before its arrival: they were on their way, or the peer's forwarder was
-/// being replaced.
+/// A peer's bulk sync can lack the connections of this time before its arrival: they were on their
+/// way, or the peer's forwarder was being replaced.
 const BULK_SYNC_LAG: Duration = Duration::from_secs(2);
-/// For this time after its start, the forwarder of a holder accepts connections from the other nodes that its kernel lacks.
+/// For this time after its start, the forwarder of a holder accepts connections from the other
+/// nodes that its kernel lacks.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// What the kernel has to change.
@@ -29,7 +31,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(5);
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
-    /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
+    /// Accept any sequence number. The entry's timeout stays, because the connection may have ended
+    /// meanwhile.
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
@@ -62,24 +65,27 @@ pub struct Replica {
     held: BTreeSet<IpAddr>,
     /// When this node sends its connections again, because it has taken a VIP.
     bulk_sync_at: Option<Instant>,
-    /// A holder has begun its first bulk sync to this node, and no bulk sync has ended since. If this node has to take a VIP now,
-    /// the other nodes have more connections.
+    /// A holder has begun its first bulk sync to this node, and no bulk sync has ended since. If
+    /// this node has to take a VIP now, the other nodes have more connections.
     lacks_connections: bool,
-    /// The kernel's first dump has arrived. An earlier forwarder has counted the connections in that one.
+    /// The kernel's first dump has arrived. An earlier forwarder has counted the connections in
+    /// that one.
     has_dump: bool,
     recovery: Option<Recovery>,
     /// Counts the steps of bulk syncs.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// The *backlog* consists of this queue and the next one. A flush and a takeover need a change of each entry,
-    /// which can take seconds, so the kernel gets some at a time. Missing entries come first: their clients wait.
+    /// The *backlog* consists of this queue and the next one. A flush and a takeover need a change
+    /// of each entry, which can take seconds, so the kernel gets some at a time. Missing entries
+    /// come first: their clients wait.
     missing: VecDeque<Connection>,
     /// The entries whose timeout has to restart.
     aged: VecDeque<Key>,
     replies: Vec<(IpAddr, Message)>,
 }
 
-/// The first seconds of a forwarder on a holder. No forwarder has seen whether another program removed entries before its start.
+/// The first seconds of a forwarder on a holder. No forwarder has seen whether another program
+/// removed entries before its start.
 struct Recovery {
     until: Instant,
     /// The connections that are known to have ended. The other nodes may still have them.
@@ -98,12 +104,18 @@ struct Known {
 
 impl Known {
     fn new(connection: Connection, began: Option<Instant>) -> Self {
-        Self { connection, began, is_young: false }
+        Self {
+            connection,
+            began,
+            is_young: false,
+        }
     }
 
-    /// Whether this node's kernel has established the connection so recently that a bulk sync of that time may lack it.
+    /// Whether this node's kernel has established the connection so recently that a bulk sync of
+    /// that time may lack it.
     fn is_newer_than(&self, bulk_sync: Instant) -> bool {
-        self.began.is_some_and(|began| began + BULK_SYNC_LAG > bulk_sync)
+        self.began
+            .is_some_and(|began| began + BULK_SYNC_LAG > bulk_sync)
     }
 }
 
@@ -134,13 +146,15 @@ impl Replica {
         }
     }
 
-    /// Sets where clients connect. Returns whether that has changed: the kernel may have connections that are not known yet.
-    /// Connections through a removed frontend stay in the holder's kernel until they end, but the other nodes forget them.
+    /// Sets where clients connect. Returns whether that has changed: the kernel may have
+    /// connections that are not known yet. Connections through a removed frontend stay in the
+    /// holder's kernel until they end, but the other nodes forget them.
     pub fn set_frontends(&mut self, frontends: BTreeSet<SocketAddr>) -> bool {
         if frontends == self.frontends {
             return false;
         }
-        // Replicas stay until the holder ends them, because its configuration may still have the service.
+        // Replicas stay until the holder ends them, because its configuration may still have the
+        // service.
         let is_removed = |key: &&Key| {
             self.held.contains(&key.frontend.ip())
                 && self.frontends.contains(&key.frontend)
@@ -169,7 +183,11 @@ impl Replica {
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
-        self.aged.extend(self.open.keys().filter(|key| taken.contains(&key.frontend.ip())));
+        self.aged.extend(
+            self.open
+                .keys()
+                .filter(|key| taken.contains(&key.frontend.ip())),
+        );
     }
 
     /// Handles a conntrack event.
@@ -180,7 +198,14 @@ impl Replica {
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
-                self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
+                self.begin(
+                    Known {
+                        connection,
+                        began: Some(now),
+                        is_young: is_held,
+                    },
+                    true,
+                );
             }
             // The kernel has picked up a packet that came before the replica.
             _ if !self.has(&connection) => {}
@@ -196,16 +221,26 @@ impl Replica {
         !self.has_dump && !self.held.is_empty()
     }
 
-    /// Handles the kernel's dump of all connections that have not ended. Returns the connections that it lacks.
+    /// Handles the kernel's dump of all connections that have not ended. Returns the connections
+    /// that it lacks.
     ///
-    /// The kernel may have sent an event with the reason meanwhile. So the caller handles the waiting events, and then each of these
-    /// connections as expired or deleted.
+    /// The kernel may have sent an event with the reason meanwhile. So the caller handles the
+    /// waiting events, and then each of these connections as expired or deleted.
     pub fn handle_dump(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
-        let open = || entries.iter().filter(|entry| entry.state == EntryState::Open);
+        let open = || {
+            entries
+                .iter()
+                .filter(|entry| entry.state == EntryState::Open)
+        };
         if self.needs_ended() {
-            let ended = entries.iter().filter(|entry| entry.state == EntryState::Ended);
+            let ended = entries
+                .iter()
+                .filter(|entry| entry.state == EntryState::Ended);
             let ended = ended.map(|entry| entry.connection.key()).collect();
-            self.recovery = Some(Recovery { until: now + RECOVERY_TIME, ended });
+            self.recovery = Some(Recovery {
+                until: now + RECOVERY_TIME,
+                ended,
+            });
         }
         let had_dump = std::mem::replace(&mut self.has_dump, true);
         for Entry { connection, .. } in open() {
@@ -214,16 +249,22 @@ impl Replica {
             self.begin(Known::new(*connection, began), had_dump && began.is_some());
         }
         let dumped: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
-        self.open.iter().filter(|(key, _)| !dumped.contains(key)).map(|(_, known)| known.connection).collect()
+        self.open
+            .iter()
+            .filter(|(key, _)| !dumped.contains(key))
+            .map(|(_, known)| known.connection)
+            .collect()
     }
 
     /// Whether this connection is open.
     pub(super) fn has(&self, connection: &Connection) -> bool {
-        self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
+        self.open
+            .get(&connection.key())
+            .is_some_and(|known| known.connection == *connection)
     }
 
-    /// Whether a mid-stream pickup has to be ignored: the connection is known with another backend or source port, or
-    /// a peer may still send its replica to this new forwarder.
+    /// Whether a mid-stream pickup has to be ignored: the connection is known with another backend
+    /// or source port, or a peer may still send its replica to this new forwarder.
     pub(super) fn doubts_pickup(&self, connection: &Connection) -> bool {
         match self.open.get(&connection.key()) {
             Some(known) => known.connection != *connection,
@@ -231,18 +272,26 @@ impl Replica {
         }
     }
 
-    /// The connection that may use the [source port](Connection::reply_key) of each of these. While an entry is missing, a new client can get its port.
+    /// The connection that may use the [source port](Connection::reply_key) of each of these. While
+    /// an entry is missing, a new client can get its port.
     ///
-    /// The newest one keeps it, because a backend accepts it only if the older connection has ended.
+    /// The newest one keeps it, because a backend accepts it only if the older connection has
+    /// ended.
     pub(super) fn port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
         let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
-        let mut all: Vec<&Known> =
-            self.open.values().filter(|known| ports.contains(&known.connection.reply_key())).collect();
+        let mut all: Vec<&Known> = self
+            .open
+            .values()
+            .filter(|known| ports.contains(&known.connection.reply_key()))
+            .collect();
         all.sort_unstable_by_key(|known| (known.began, known.connection));
-        all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
+        all.iter()
+            .map(|known| (known.connection.reply_key(), known.connection.key()))
+            .collect()
     }
 
-    /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
+    /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted
+    /// it yet.
     fn begin(&mut self, known: Known, is_new: bool) {
         let (connection, key) = (known.connection, known.connection.key());
         // Other software on this host translates addresses, too.
@@ -260,10 +309,17 @@ impl Replica {
 
     /// Sends the young connections that have begun until then.
     fn send_young(&mut self, until: Instant) {
-        while let Some((began, key)) = self.young.front().copied().filter(|(began, _)| *began <= until) {
+        while let Some((began, key)) = self
+            .young
+            .front()
+            .copied()
+            .filter(|(began, _)| *began <= until)
+        {
             self.young.pop_front();
-            if let Some(known) =
-                self.open.get_mut(&key).filter(|known| known.is_young && known.began == Some(began))
+            if let Some(known) = self
+                .open
+                .get_mut(&key)
+                .filter(|known| known.is_young && known.began == Some(began))
             {
                 known.is_young = false;
                 let connection = known.connection;
@@ -274,18 +330,26 @@ impl Replica {
 
     fn send_connection(&mut self, connection: Connection) {
         // The entry misses packets while another node holds the VIP.
-        self.kernel_changes.push(KernelChange::AcceptAnySequence(connection.key()));
+        self.kernel_changes
+            .push(KernelChange::AcceptAnySequence(connection.key()));
         self.send_to_peers(&Change::Open(connection));
     }
 
     /// Handles a message of another node's forwarder.
     pub fn handle_message(&mut self, from: IpAddr, message: Message, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
         match message {
             Message::Start { stream } => {
-                if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream != stream) {
+                if peer
+                    .outgoing
+                    .as_ref()
+                    .is_none_or(|outgoing| outgoing.stream != stream)
+                {
                     peer.outgoing = Some(Outgoing::new(stream, bulk_sync(&self.held, &self.open)));
-                    // The peer has probably started again. It sends no connection until this node asks for a new stream.
+                    // The peer has probably started again. It sends no connection until this node
+                    // asks for a new stream.
                     peer.incoming.confirm_now();
                 }
             }
@@ -296,7 +360,11 @@ impl Replica {
                 }
             }
             Message::Unknown { stream } => peer.incoming.restart(stream),
-            Message::Changes { stream, number, changes } => {
+            Message::Changes {
+                stream,
+                number,
+                changes,
+            } => {
                 let changes = peer.incoming.receive(stream, number, changes);
                 self.progress += u64::from(!peer.is_complete && !changes.is_empty());
                 for change in changes {
@@ -306,19 +374,26 @@ impl Replica {
         }
     }
 
-    /// Whether this node or a peer that has sent its connections holds the VIP with this address. The holder's connections count.
+    /// Whether this node or a peer that has sent its connections holds the VIP with this address.
+    /// The holder's connections count.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip) && !self.lacks_connections
-            || self.peers.values().any(|peer| peer.is_complete && peer.held.contains(&vip))
+            || self
+                .peers
+                .values()
+                .any(|peer| peer.is_complete && peer.held.contains(&vip))
     }
 
     fn apply(&mut self, from: IpAddr, change: Change, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
         match change {
             Change::Held(held) => peer.held = held,
             Change::Begin => {
                 peer.synced = Some((now, BTreeSet::new()));
-                self.lacks_connections |= !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
+                self.lacks_connections |=
+                    !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
             }
             Change::Open(connection) => {
                 let (key, vip) = (connection.key(), connection.frontend.ip());
@@ -327,37 +402,48 @@ impl Replica {
                     *began
                 });
                 // The connection may have ended while the peer's forwarder did not run.
-                if bulk_sync.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip) {
+                if bulk_sync.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip)
+                {
                     return self.recover(connection);
                 }
                 let is_held = self.held.contains(&vip);
                 let stays = |known: &Known| {
                     known.connection == connection
-                        || bulk_sync.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
+                        || bulk_sync
+                            .or(is_held.then_some(now))
+                            .is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
                     self.insert(Known::new(connection, None));
                     self.kernel_changes.push(KernelChange::Add(connection));
                     if is_held && bulk_sync.is_none() {
-                        // This node's last bulk sync may have removed the connection from a third node.
+                        // This node's last bulk sync may have removed the connection from a third
+                        // node.
                         self.bulk_sync_at.get_or_insert(now + RESYNC_DELAY);
                     }
                 }
             }
             Change::Closed(key) => self.remove_replica(key),
             Change::Complete => {
-                let Some((began, synced)) = peer.synced.take() else { return };
+                let Some((began, synced)) = peer.synced.take() else {
+                    return;
+                };
                 peer.is_complete = true;
                 if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
-                    // Its earlier bulk syncs have removed the missing connections from the other nodes.
+                    // Its earlier bulk syncs have removed the missing connections from the other
+                    // nodes.
                     self.bulk_sync_at.get_or_insert(now);
                 }
                 let is_absent = |key: &Key| {
                     let ip = key.frontend.ip();
                     peer.held.contains(&ip) && !self.held.contains(&ip) && !synced.contains(key)
                 };
-                let mut absent: Vec<Known> =
-                    self.open.iter().filter(|(key, _)| is_absent(key)).map(|(_, known)| *known).collect();
+                let mut absent: Vec<Known> = self
+                    .open
+                    .iter()
+                    .filter(|(key, _)| is_absent(key))
+                    .map(|(_, known)| *known)
+                    .collect();
                 // The simulator needs the same order in each run.
                 absent.sort_unstable_by_key(|known| known.connection);
                 for known in absent {
@@ -374,7 +460,10 @@ impl Replica {
     /// Adds a connection that was lost in this holder's kernel before the forwarder started.
     fn recover(&mut self, connection: Connection) {
         let key = connection.key();
-        let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
+        let is_lost = self
+            .recovery
+            .as_ref()
+            .is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
             self.insert(Known::new(connection, None));
             self.kernel_changes.push(KernelChange::Add(connection));
@@ -391,7 +480,11 @@ impl Replica {
         }
         if self.bulk_sync_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
             let changes = bulk_sync(&self.held, &self.open);
-            for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
+            for outgoing in self
+                .peers
+                .values_mut()
+                .filter_map(|peer| peer.outgoing.as_mut())
+            {
                 outgoing.add_bulk_sync(&changes);
             }
         }
@@ -399,7 +492,12 @@ impl Replica {
         for (address, peer) in &mut self.peers {
             messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
             if let Some(outgoing) = &mut peer.outgoing {
-                messages.extend(outgoing.due(now).into_iter().map(|message| (*address, message)));
+                messages.extend(
+                    outgoing
+                        .due(now)
+                        .into_iter()
+                        .map(|message| (*address, message)),
+                );
             }
             // The peer gets a bulk sync instead.
             peer.outgoing.take_if(|outgoing| outgoing.is_too_long());
@@ -429,31 +527,52 @@ impl Replica {
     /// With which peers all connections are exchanged.
     pub fn bulk_syncs(&self, now: Instant) -> Transfers {
         let select = |is_selected: &dyn Fn(&Peer) -> bool| {
-            self.peers.iter().filter(|(_, peer)| is_selected(peer)).map(|(address, _)| *address).collect()
+            self.peers
+                .iter()
+                .filter(|(_, peer)| is_selected(peer))
+                .map(|(address, _)| *address)
+                .collect()
         };
         Transfers {
             received: select(&|peer| peer.is_complete),
-            confirmed: select(&|peer| peer.outgoing.as_ref().is_some_and(|stream| stream.is_up_to_date(now))),
+            confirmed: select(&|peer| {
+                peer.outgoing
+                    .as_ref()
+                    .is_some_and(|stream| stream.is_up_to_date(now))
+            }),
             progress: self.progress,
         }
     }
 
     /// The time until the slowest peer confirms a change.
     pub(super) fn delay(&self, now: Instant) -> Duration {
-        let streams = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
-        streams.map(|stream| stream.delay(now)).max().unwrap_or_default()
+        let streams = self
+            .peers
+            .values()
+            .filter_map(|peer| peer.outgoing.as_ref());
+        streams
+            .map(|stream| stream.delay(now))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Removes all connections from this node's kernel. The other nodes keep them.
     pub(super) fn remove_all(&mut self) {
         // This replaces the waiting changes, which could add entries again.
-        self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
+        self.kernel_changes = self
+            .open
+            .drain()
+            .map(|(key, _)| KernelChange::Remove(key))
+            .collect();
         self.counts.clear();
     }
 
     /// The number of changes that the slowest peer has not confirmed.
     pub(super) fn unconfirmed(&self) -> usize {
-        let peers = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
+        let peers = self
+            .peers
+            .values()
+            .filter_map(|peer| peer.outgoing.as_ref());
         peers.map(Outgoing::unconfirmed).max().unwrap_or(0)
     }
 
@@ -466,8 +585,8 @@ impl Replica {
         self.counts.values().copied().collect()
     }
 
-    /// The daemon has got the [`counts`](Self::counts). Only those with open connections stay, because a backend's name can have
-    /// new addresses again and again.
+    /// The daemon has got the [`counts`](Self::counts). Only those with open connections stay,
+    /// because a backend's name can have new addresses again and again.
     pub(super) fn restart_counts(&mut self) {
         self.counts.retain(|_, count| count.open > 0);
         self.counts.values_mut().for_each(|count| count.begun = 0);
@@ -504,13 +623,16 @@ impl Replica {
         if let Some(known) = self.open.remove(&key) {
             self.count(&known.connection).open -= 1;
             if !known.is_young {
-                self.recovery.iter_mut().for_each(|recovery| _ = recovery.ended.insert(key));
+                self.recovery
+                    .iter_mut()
+                    .for_each(|recovery| _ = recovery.ended.insert(key));
                 self.send_to_peers(&Change::Closed(key));
             }
         }
     }
 
-    /// A connection of another node has ended. If the client's port has a young one here, that is a later connection.
+    /// A connection of another node has ended. If the client's port has a young one here, that is a
+    /// later connection.
     fn remove_replica(&mut self, key: Key) {
         if let Some(known) = self.open.get(&key).copied().filter(|known| !known.is_young) {
             self.open.remove(&key);
@@ -519,12 +641,26 @@ impl Replica {
         }
     }
 
-    fn count(&mut self, &Connection { frontend, backend, .. }: &Connection) -> &mut Count {
-        self.counts.entry((frontend, backend)).or_insert(Count { frontend, backend, open: 0, begun: 0 })
+    fn count(
+        &mut self,
+        &Connection {
+            frontend, backend, ..
+        }: &Connection,
+    ) -> &mut Count {
+        self.counts.entry((frontend, backend)).or_insert(Count {
+            frontend,
+            backend,
+            open: 0,
+            begun: 0,
+        })
     }
 
     fn send_to_peers(&mut self, change: &Change) {
-        for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
+        for outgoing in self
+            .peers
+            .values_mut()
+            .filter_map(|peer| peer.outgoing.as_mut())
+        {
             outgoing.add(change.clone());
         }
     }
@@ -532,8 +668,11 @@ impl Replica {
 
 /// The changes that give a peer all connections.
 fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<Change> {
-    let mut connections: Vec<Connection> =
-        open.values().filter(|known| !known.is_young).map(|known| known.connection).collect();
+    let mut connections: Vec<Connection> = open
+        .values()
+        .filter(|known| !known.is_young)
+        .map(|known| known.connection)
+        .collect();
     // The simulator needs the same order in each run.
     connections.sort_unstable();
     let connections = connections.into_iter().map(Change::Open);
@@ -572,7 +711,10 @@ mod tests {
     impl Cluster {
         /// Nodes with these last bytes of their addresses. The first one holds the VIP.
         fn new(hosts: &[u8]) -> Self {
-            let mut cluster = Self { nodes: BTreeMap::new(), now: Instant::now() };
+            let mut cluster = Self {
+                nodes: BTreeMap::new(),
+                now: Instant::now(),
+            };
             for host in hosts {
                 cluster.start(*host);
             }
@@ -593,7 +735,9 @@ mod tests {
         }
 
         fn node(&mut self, host: u8) -> &mut Replica {
-            self.nodes.get_mut(&address(host, 0).ip()).expect("the node runs")
+            self.nodes
+                .get_mut(&address(host, 0).ip())
+                .expect("the node runs")
         }
 
         fn event(&mut self, host: u8, entry: Entry) {
@@ -603,7 +747,8 @@ mod tests {
 
         fn hold(&mut self, host: u8, vips: &[IpAddr]) {
             let now = self.now;
-            self.node(host).set_held(&vips.iter().copied().collect(), now);
+            self.node(host)
+                .set_held(&vips.iter().copied().collect(), now);
         }
 
         fn settle(&mut self) {
@@ -643,7 +788,10 @@ mod tests {
     }
 
     fn open(connection: Connection) -> Entry {
-        Entry { connection, state: EntryState::Open }
+        Entry {
+            connection,
+            state: EntryState::Open,
+        }
     }
 
     #[test]
@@ -653,14 +801,32 @@ mod tests {
         cluster.event(21, open(one));
         cluster.event(21, open(two));
         for other in [22, 23] {
-            assert_eq!(cluster.kernel_changes(other), [KernelChange::Add(one), KernelChange::Add(two)]);
+            assert_eq!(
+                cluster.kernel_changes(other),
+                [KernelChange::Add(one), KernelChange::Add(two)]
+            );
         }
-        cluster.event(21, Entry { state: EntryState::Ended, ..open(one) });
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Ended,
+                ..open(one)
+            },
+        );
+        assert_eq!(
+            cluster.kernel_changes(22),
+            [KernelChange::Remove(one.key())]
+        );
         cluster.start(24);
-        assert_eq!(cluster.node(24).bulk_syncs(Instant::now()).received.len(), 0);
+        assert_eq!(
+            cluster.node(24).bulk_syncs(Instant::now()).received.len(),
+            0
+        );
         assert_eq!(cluster.kernel_changes(24), [KernelChange::Add(two)]);
-        assert_eq!(cluster.node(24).bulk_syncs(Instant::now()).received.len(), 3);
+        assert_eq!(
+            cluster.node(24).bulk_syncs(Instant::now()).received.len(),
+            3
+        );
     }
 
     #[test]
@@ -672,15 +838,33 @@ mod tests {
         }
         cluster.kernel_changes(22);
         for connection in all {
-            cluster.event(22, Entry { connection, state: EntryState::Deleted });
+            cluster.event(
+                22,
+                Entry {
+                    connection,
+                    state: EntryState::Deleted,
+                },
+            );
         }
         let new = connection(6, 11);
         cluster.event(21, open(new));
-        cluster.event(21, Entry { state: EntryState::Ended, ..open(all[0]) });
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Ended,
+                ..open(all[0])
+            },
+        );
         cluster.settle();
         let (add, remove) = (KernelChange::Add, KernelChange::Remove(all[0].key()));
-        assert_eq!(cluster.node(22).take_kernel_changes(2), [remove, add(new), add(all[1])]);
-        assert_eq!(cluster.node(22).take_kernel_changes(3), [add(all[2]), add(all[3]), add(all[4])]);
+        assert_eq!(
+            cluster.node(22).take_kernel_changes(2),
+            [remove, add(new), add(all[1])]
+        );
+        assert_eq!(
+            cluster.node(22).take_kernel_changes(3),
+            [add(all[2]), add(all[3]), add(all[4])]
+        );
         assert!(!cluster.node(22).has_backlog());
     }
 
@@ -690,7 +874,13 @@ mod tests {
         cluster.event(21, open(one));
         cluster.kernel_changes(22);
         cluster.hold(22, &[VIP]);
-        cluster.event(22, Entry { connection: one, state: EntryState::Deleted });
+        cluster.event(
+            22,
+            Entry {
+                connection: one,
+                state: EntryState::Deleted,
+            },
+        );
         let expected = [KernelChange::Add(one), KernelChange::Renew(one.key())];
         assert_eq!(cluster.node(22).take_kernel_changes(2), expected);
     }
@@ -701,10 +891,25 @@ mod tests {
         let one = connection(1, 11);
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        cluster.event(22, Entry { state: EntryState::Expired, ..open(one) });
+        cluster.event(
+            22,
+            Entry {
+                state: EntryState::Expired,
+                ..open(one)
+            },
+        );
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        cluster.event(21, Entry { state: EntryState::Expired, ..open(one) });
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Expired,
+                ..open(one)
+            },
+        );
+        assert_eq!(
+            cluster.kernel_changes(22),
+            [KernelChange::Remove(one.key())]
+        );
     }
 
     #[test]
@@ -718,12 +923,19 @@ mod tests {
         cluster.hold(21, &[VIP]);
         cluster.event(21, open(two));
         let changes = cluster.kernel_changes(22);
-        assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);
-        assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(two.key())]);
+        assert_eq!(
+            changes,
+            [KernelChange::Add(two), KernelChange::Remove(one.key())]
+        );
+        assert_eq!(
+            cluster.kernel_changes(21),
+            [KernelChange::AcceptAnySequence(two.key())]
+        );
     }
 
     #[test]
-    fn a_new_forwarder_of_the_holder_gets_the_connections_back_that_were_deleted_before_its_start() {
+    fn a_new_forwarder_of_the_holder_gets_the_connections_back_that_were_deleted_before_its_start()
+    {
         let mut cluster = Cluster::new(&[21, 22, 23]);
         let [deleted, ended, ends_later] = [1, 2, 3].map(|port| connection(port, 11));
         for connection in [deleted, ended, ends_later] {
@@ -732,13 +944,32 @@ mod tests {
         cluster.settle();
         cluster.start(21);
         cluster.hold(21, &[VIP]);
-        let (dump, now) =
-            ([Entry { state: EntryState::Ended, ..open(ended) }, open(ends_later)], cluster.now);
+        let (dump, now) = (
+            [
+                Entry {
+                    state: EntryState::Ended,
+                    ..open(ended)
+                },
+                open(ends_later),
+            ],
+            cluster.now,
+        );
         cluster.node(21).handle_dump(&dump, now);
-        cluster.event(21, Entry { state: EntryState::Ended, ..open(ends_later) });
-        assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(deleted)));
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Ended,
+                ..open(ends_later)
+            },
+        );
+        assert!(
+            cluster
+                .kernel_changes(21)
+                .contains(&KernelChange::Add(deleted))
+        );
         for host in [21, 22, 23] {
-            let has = [deleted, ended, ends_later].map(|connection| cluster.node(host).has(&connection));
+            let has =
+                [deleted, ended, ends_later].map(|connection| cluster.node(host).has(&connection));
             assert_eq!(has, [true, false, false], "node {host}");
         }
     }
@@ -759,16 +990,28 @@ mod tests {
     #[test]
     fn connections_that_other_software_translates_are_ignored_also_after_a_reload() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (own, other) = (connection(1, 11), Connection { frontend: address(69, 81), ..connection(2, 11) });
+        let (own, other) = (
+            connection(1, 11),
+            Connection {
+                frontend: address(69, 81),
+                ..connection(2, 11)
+            },
+        );
         cluster.event(21, open(own));
         cluster.event(21, open(other));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
         // From now on the kernel forwards only the other one.
         let frontends = || [other.frontend].into();
-        assert!(cluster.node(22).set_frontends(frontends()) && !cluster.node(22).set_frontends(frontends()));
+        assert!(
+            cluster.node(22).set_frontends(frontends())
+                && !cluster.node(22).set_frontends(frontends())
+        );
         assert_eq!(cluster.kernel_changes(22), []);
         cluster.node(21).set_frontends(frontends());
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(own.key())]);
+        assert_eq!(
+            cluster.kernel_changes(22),
+            [KernelChange::Remove(own.key())]
+        );
     }
 
     #[test]
@@ -777,13 +1020,26 @@ mod tests {
         let one = connection(1, 11);
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(23), [KernelChange::Add(one)]);
-        cluster.event(21, Entry { state: EntryState::Ended, ..open(one) });
-        assert_eq!(cluster.kernel_changes(23), [KernelChange::Remove(one.key())]);
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Ended,
+                ..open(one)
+            },
+        );
+        assert_eq!(
+            cluster.kernel_changes(23),
+            [KernelChange::Remove(one.key())]
+        );
         // The forwarder of this node did not run when the connection ended.
         cluster.start(22);
         cluster.node(22).handle_dump(&[open(one)], Instant::now());
         assert_eq!(cluster.kernel_changes(23), []);
-        assert!(cluster.kernel_changes(22).contains(&KernelChange::Remove(one.key())));
+        assert!(
+            cluster
+                .kernel_changes(22)
+                .contains(&KernelChange::Remove(one.key()))
+        );
         assert_eq!(cluster.node(21).counts()[0].open, 0);
     }
 
@@ -794,12 +1050,29 @@ mod tests {
         cluster.event(21, open(short));
         cluster.event(21, open(young));
         cluster.exchange(2);
-        cluster.event(21, Entry { state: EntryState::Ended, ..open(short) });
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Ended,
+                ..open(short)
+            },
+        );
         assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), []);
         cluster.hold(21, &[]);
         cluster.exchange(1);
-        assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), [KernelChange::Add(young)]);
-        assert_eq!(cluster.node(21).counts().iter().map(|count| count.begun).sum::<u64>(), 2);
+        assert_eq!(
+            cluster.node(22).take_kernel_changes(usize::MAX),
+            [KernelChange::Add(young)]
+        );
+        assert_eq!(
+            cluster
+                .node(21)
+                .counts()
+                .iter()
+                .map(|count| count.begun)
+                .sum::<u64>(),
+            2
+        );
     }
 
     #[test]
@@ -809,9 +1082,21 @@ mod tests {
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         // The event is lost, and the kernel has picked up the client's next packet.
-        let picked_up = Entry { connection: connection(1, 12), state: EntryState::Opening };
-        assert_eq!(cluster.node(21).handle_dump(&[picked_up], Instant::now()), [one]);
-        cluster.event(21, Entry { state: EntryState::Deleted, ..open(one) });
+        let picked_up = Entry {
+            connection: connection(1, 12),
+            state: EntryState::Opening,
+        };
+        assert_eq!(
+            cluster.node(21).handle_dump(&[picked_up], Instant::now()),
+            [one]
+        );
+        cluster.event(
+            21,
+            Entry {
+                state: EntryState::Deleted,
+                ..open(one)
+            },
+        );
         assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(one)));
         assert_eq!(cluster.kernel_changes(22), []);
     }
@@ -820,14 +1105,18 @@ mod tests {
     fn the_bulk_sync_of_a_new_holder_erases_no_connection_that_it_has_missed() {
         let mut cluster = Cluster::new(&[21, 22, 23]);
         let missed = connection(1, 11);
-        // The next forwarder of this node starts after the connection, and takes the VIP before its first bulk sync.
+        // The next forwarder of this node starts after the connection, and takes the VIP before its
+        // first bulk sync.
         cluster.nodes.remove(&address(22, 0).ip());
         cluster.event(21, open(missed));
         cluster.hold(21, &[]);
         cluster.exchange(2);
         cluster.start(22);
         cluster.hold(22, &[VIP]);
-        assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(missed.key())]);
+        assert_eq!(
+            cluster.kernel_changes(21),
+            [KernelChange::AcceptAnySequence(missed.key())]
+        );
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(missed)]);
         assert!(cluster.node(23).has(&missed));
     }
@@ -840,7 +1129,10 @@ mod tests {
         cluster.event(21, open(earlier));
         cluster.event(22, open(live));
         cluster.hold(21, &[]);
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(live.key())]);
+        assert_eq!(
+            cluster.kernel_changes(22),
+            [KernelChange::AcceptAnySequence(live.key())]
+        );
         assert!(cluster.node(21).has(&live));
     }
 
@@ -851,13 +1143,23 @@ mod tests {
         cluster.event(22, open(real));
         assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {
-            cluster.event(21, Entry { connection: picked_up, state });
+            cluster.event(
+                21,
+                Entry {
+                    connection: picked_up,
+                    state,
+                },
+            );
         }
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(real.key())]);
+        assert_eq!(
+            cluster.kernel_changes(22),
+            [KernelChange::AcceptAnySequence(real.key())]
+        );
     }
 
     #[test]
-    fn a_node_that_takes_a_vip_during_its_first_bulk_sync_gets_the_rest_when_the_old_holder_continues() {
+    fn a_node_that_takes_a_vip_during_its_first_bulk_sync_gets_the_rest_when_the_old_holder_continues()
+     {
         let mut cluster = Cluster::new(&[21]);
         (1..=5000).for_each(|port| cluster.event(21, open(connection(port, 11))));
         cluster.settle();
@@ -868,9 +1170,17 @@ mod tests {
         cluster.node(22).set_peers(&BTreeSet::new(), || 0);
         cluster.node(22).set_held(&[VIP].into(), now);
         cluster.node(21).set_held(&BTreeSet::new(), now);
-        cluster.node(22).set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
+        cluster
+            .node(22)
+            .set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
         cluster.settle();
-        assert_eq!((cluster.node(22).counts()[0].open, cluster.node(21).open.len()), (5000, 5000));
+        assert_eq!(
+            (
+                cluster.node(22).counts()[0].open,
+                cluster.node(21).open.len()
+            ),
+            (5000, 5000)
+        );
     }
 
     #[test]
@@ -883,7 +1193,10 @@ mod tests {
         cluster.event(21, open(connection(1, 11)));
         cluster.settle();
         let counts = |node: &Replica| -> Vec<(u64, u64)> {
-            node.counts().iter().map(|count| (count.open, count.begun)).collect()
+            node.counts()
+                .iter()
+                .map(|count| (count.open, count.begun))
+                .collect()
         };
         assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
         assert_eq!(counts(cluster.node(22)), [(2, 0), (1, 0)]);
@@ -899,8 +1212,18 @@ mod tests {
         let node = cluster.node(21);
         assert_eq!(node.counts().len(), 2);
         node.restart_counts();
-        let Connection { frontend, backend, .. } = connection(1, 12);
-        assert_eq!(node.counts(), [Count { frontend, backend, open: 1, begun: 0 }]);
+        let Connection {
+            frontend, backend, ..
+        } = connection(1, 12);
+        assert_eq!(
+            node.counts(),
+            [Count {
+                frontend,
+                backend,
+                open: 1,
+                begun: 0
+            }]
+        );
     }
 
     #[test]

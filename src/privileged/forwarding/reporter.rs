@@ -21,7 +21,11 @@ pub(super) struct Reporter {
 
 impl Reporter {
     pub(super) fn new(dropping_chains: Vec<String>, now: Instant) -> Self {
-        Self { dropping_chains, last_state: None, heartbeat_at: now }
+        Self {
+            dropping_chains,
+            last_state: None,
+            heartbeat_at: now,
+        }
     }
 
     /// Sends the reports that are due. `missing`: why the kernel does not forward.
@@ -36,7 +40,8 @@ impl Reporter {
         let replica = &mut reconciler.replica;
         for (to, message) in replica.due_messages(now) {
             // If the daemon is slow, the message is lost and repeated.
-            let _ = encode(&message).and_then(|message| channel.add(&ForwarderReport::Send { to, message }));
+            let _ = encode(&message)
+                .and_then(|message| channel.add(&ForwarderReport::Send { to, message }));
         }
         let state = ForwarderState {
             missing: missing.cloned(),
@@ -49,7 +54,13 @@ impl Reporter {
         };
         if self.is_due(&state, now) && channel.add(&ForwarderReport::State(state.clone())).is_ok() {
             replica.restart_counts();
-            self.last_state = Some((ForwarderState { counts: replica.counts(), ..state }, now));
+            self.last_state = Some((
+                ForwarderState {
+                    counts: replica.counts(),
+                    ..state
+                },
+                now,
+            ));
         }
         if now >= self.heartbeat_at && channel.add(&ForwarderReport::Heartbeat).is_ok() {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;
@@ -80,9 +91,16 @@ mod tests {
         reporter.last_state = Some((last.clone(), now));
         let mut synced = last.clone();
         synced.transfers.received.insert([192, 0, 2, 22].into());
-        let failed = ForwarderState { missing: Some(Missing::starting()), ..last.clone() };
-        let counted = ForwarderState { unconfirmed: 1, ..last.clone() };
-        let due_at = |at| [&last, &synced, &failed, &counted].map(|state| reporter.is_due(state, at));
+        let failed = ForwarderState {
+            missing: Some(Missing::starting()),
+            ..last.clone()
+        };
+        let counted = ForwarderState {
+            unconfirmed: 1,
+            ..last.clone()
+        };
+        let due_at =
+            |at| [&last, &synced, &failed, &counted].map(|state| reporter.is_due(state, at));
         assert_eq!(due_at(now), [false, true, true, false]);
         assert_eq!(due_at(now + COUNT_INTERVAL), [false, true, true, true]);
     }

@@ -1,4 +1,5 @@
-//! Keeps the forwarder's two [tables](super::table) in the kernel, although other programs change or remove them.
+//! Keeps the forwarder's two [tables](super::table) in the kernel, although other programs change
+//! or remove them.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,7 +14,8 @@ use super::protocol::{DesiredState, Missing};
 use super::settings::{has_safe_flowtables, missing_setting};
 use super::table::{self, FAMILY};
 
-/// The time between two checks whether the kernel still forwards, and between two attempts to install missing rules.
+/// The time between two checks whether the kernel still forwards, and between two attempts to
+/// install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The rules in the kernel.
@@ -28,7 +30,8 @@ pub(super) struct Rules {
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
     is_spare_due: bool,
-    /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
+    /// The flowtable is added at the next check and not with the rules, because the kernel may have
+    /// to load modules for it.
     is_flowtable_due: bool,
     check_at: Instant,
     pub(super) are_installed: bool,
@@ -64,13 +67,18 @@ impl Rules {
         self.is_flowtable_due = self.are_installed;
         self.check_settings(desired);
         if let Err(error) = installed {
-            let hint = "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)";
+            let hint =
+                "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)";
             let reason = format!("the kernel refused the rules: {error}");
-            self.missing = Some(Missing { reason, hint: hint.into() });
+            self.missing = Some(Missing {
+                reason,
+                hint: hint.into(),
+            });
         }
     }
 
-    /// Installs the rules again if another program has changed them, or if the kernel has refused them.
+    /// Installs the rules again if another program has changed them, or if the kernel has refused
+    /// them.
     pub(super) fn maintain(&mut self, desired: &DesiredState) {
         let was_changed = self.take_foreign_change(desired);
         // Before the first order, the name of the table and its content are unknown.
@@ -89,21 +97,29 @@ impl Rules {
         }
     }
 
-    /// Reads the kernel's events. Returns whether another process has changed the table since the last call.
+    /// Reads the kernel's events. Returns whether another process has changed the table since the
+    /// last call.
     pub(super) fn take_foreign_change(&mut self, desired: &DesiredState) -> bool {
         read_changes(&self.changes, &[table_name(desired)], &[self.port]).contains(&FAMILY)
     }
 
     /// Removes the rules. The spare table ends with the last copy of its socket.
     pub(super) fn remove(&self, desired: &DesiredState) -> io::Result<()> {
-        request(&self.requests, &Batch::removal(FAMILY, &table_name(desired)).encode()).map(drop)
+        request(
+            &self.requests,
+            &Batch::removal(FAMILY, &table_name(desired)).encode(),
+        )
+        .map(drop)
     }
 
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self, desired: &DesiredState) {
-        let Some(owner) = &self.spare_owner else { return };
+        let Some(owner) = &self.spare_owner else {
+            return;
+        };
         let installed = write(desired, owner, &table_name(desired).spare());
-        self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+        self.is_spare_due =
+            installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 
     fn install_flowtable(&mut self, desired: &DesiredState) {

@@ -12,8 +12,16 @@ use super::protocol::Missing;
 
 /// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
-    let services = config.services.iter().filter(|service| service.forward == Forward::Kernel);
-    let interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
+    let services = config
+        .services
+        .iter()
+        .filter(|service| service.forward == Forward::Kernel);
+    let interfaces = config
+        .vips
+        .iter()
+        .filter_map(|vip| vip.interface.on(node))
+        .cloned()
+        .collect();
     missing_setting(&interfaces, services.flat_map(|service| &service.listen))
 }
 
@@ -24,7 +32,10 @@ pub(super) fn missing_setting<'a>(
 ) -> Option<Missing> {
     let (ipv4, ipv6): (Vec<&SocketAddr>, Vec<&SocketAddr>) =
         frontends.into_iter().partition(|address| address.is_ipv4());
-    let ipv4 = interfaces.iter().filter(|_| !ipv4.is_empty()).map(|name| ("ipv4", name.as_str()));
+    let ipv4 = interfaces
+        .iter()
+        .filter(|_| !ipv4.is_empty())
+        .map(|name| ("ipv4", name.as_str()));
     // For IPv6, this one setting decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
     let is_off = |(version, name): &(&str, &str)| {
@@ -33,30 +44,43 @@ pub(super) fn missing_setting<'a>(
     };
     let (version, name) = settings.find(is_off)?;
     let setting = interface_setting(version, name, "forwarding");
-    // This setting changes those of all interfaces, if it changes itself. The backends' replies may arrive on another one.
+    // This setting changes those of all interfaces, if it changes itself. The backends' replies may
+    // arrive on another one.
     let is_off_everywhere =
         fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0");
-    let all = if version == "ipv4" && is_off_everywhere { "net.ipv4.ip_forward" } else { &setting };
+    let all = if version == "ipv4" && is_off_everywhere {
+        "net.ipv4.ip_forward"
+    } else {
+        &setting
+    };
     Some(Missing {
         reason: format!("`{setting}` is 0"),
         hint: format!("`sysctl -w {all}=1`, and the same in /etc/sysctl.d"),
     })
 }
 
-/// A setting of conntrack, by its name below `net.netfilter`. `None` while the kernel has not loaded that part.
+/// A setting of conntrack, by its name below `net.netfilter`. `None` while the kernel has not
+/// loaded that part.
 pub fn conntrack_setting(name: &str) -> Option<u64> {
-    fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok()
+    fs::read_to_string(format!("/proc/sys/net/netfilter/{name}"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
-/// Whether a connection that leaves a flowtable gets its usual timeout back. Before Linux 5.14, which added
-/// this setting, it got two minutes.
+/// Whether a connection that leaves a flowtable gets its usual timeout back. Before Linux 5.14,
+/// which added this setting, it got two minutes.
 pub(crate) fn has_safe_flowtables() -> bool {
     conntrack_setting("nf_flowtable_tcp_timeout").is_some()
 }
 
 /// The addresses of this host's interfaces; none if they can't be read.
 pub(super) fn own_addresses() -> BTreeSet<IpAddr> {
-    let addresses = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    let addresses = getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(|interface| interface.address);
     addresses
         .filter_map(|address| {
             let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());

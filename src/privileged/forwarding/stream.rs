@@ -1,7 +1,8 @@
-//! Changes of connections on their way to another node: each arrives once and in order, although datagrams get lost.
+//! Changes of connections on their way to another node: each arrives once and in order, although
+//! datagrams get lost.
 //!
-//! The recipient chooses the id of a stream. The sender numbers its messages, and sends up to 64 before the first one has to be
-//! confirmed. `Next` confirms all messages before its number.
+//! The recipient chooses the id of a stream. The sender numbers its messages, and sends up to 64
+//! before the first one has to be confirmed. `Next` confirms all messages before its number.
 //!
 //! ```text
 //!   recipient                               sender
@@ -11,8 +12,9 @@
 //!     │ ── Next { stream, number: 2 } ────> │  the first two have arrived
 //! ```
 //!
-//! The recipient repeats its last message while nothing arrives. A sender that was started again answers `Unknown`. Then the
-//! recipient starts a stream with another id, so that messages of the old one, which may still arrive, can't get into it.
+//! The recipient repeats its last message while nothing arrives. A sender that was started again
+//! answers `Unknown`. Then the recipient starts a stream with another id, so that messages of the
+//! old one, which may still arrive, can't get into it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -29,7 +31,8 @@ const REPEAT_AFTER: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_millis(100);
 /// How often the recipient repeats its last message while nothing arrives.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
-/// A stream with more waiting changes than this, beside those of the bulk sync, [is too long](Outgoing::is_too_long).
+/// A stream with more waiting changes than this, beside those of the bulk sync, [is too
+/// long](Outgoing::is_too_long).
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sender's end.
@@ -72,17 +75,22 @@ impl Outgoing {
         (self.bulk_sync_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
     }
 
-    /// The recipient is so far behind that the sender has to drop the stream. The recipient then starts another.
+    /// The recipient is so far behind that the sender has to drop the stream. The recipient then
+    /// starts another.
     pub(super) fn is_too_long(&self) -> bool {
         self.waiting.len() > self.max_waiting
     }
 
-    /// The recipient has all messages before `number`. Returns whether a bulk sync has made progress.
+    /// The recipient has all messages before `number`. Returns whether a bulk sync has made
+    /// progress.
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
         let before = self.bulk_sync_left;
         let unconfirmed = self.sent.split_off(&number);
         // The oldest message comes last, so `delay` is the longest wait.
-        for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed).into_values().rev() {
+        for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed)
+            .into_values()
+            .rev()
+        {
             self.bulk_sync_left = self.bulk_sync_left.saturating_sub(changes.len());
             (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
         }
@@ -100,12 +108,20 @@ impl Outgoing {
     }
 
     fn oldest_age(&self, now: Instant) -> Duration {
-        self.sent.values().next().map_or(Duration::ZERO, |(_, sent_at)| now.duration_since(*sent_at))
+        self.sent
+            .values()
+            .next()
+            .map_or(Duration::ZERO, |(_, sent_at)| now.duration_since(*sent_at))
     }
 
     /// How many changes the recipient has not confirmed.
     pub(super) fn unconfirmed(&self) -> usize {
-        self.waiting.len() + self.sent.values().map(|(changes, _)| changes.len()).sum::<usize>()
+        self.waiting.len()
+            + self
+                .sent
+                .values()
+                .map(|(changes, _)| changes.len())
+                .sum::<usize>()
     }
 
     /// The messages to send now.
@@ -114,20 +130,29 @@ impl Outgoing {
         // Only the first one: the others have probably arrived, and the recipient keeps them.
         if let Some((number, (changes, sent_at))) = self.sent.first_key_value()
             && now.duration_since(*sent_at) >= REPEAT_AFTER
-            && self.repeated_at.is_none_or(|at| now.duration_since(at) >= REPEAT_AFTER)
+            && self
+                .repeated_at
+                .is_none_or(|at| now.duration_since(at) >= REPEAT_AFTER)
         {
             self.repeated_at = Some(now);
             due.push((*number, changes.clone()));
         }
         let first = self.sent.keys().next().copied().unwrap_or(self.next);
         while !self.waiting.is_empty() && self.next - first < WINDOW {
-            let changes: Vec<Change> = self.waiting.drain(..self.waiting.len().min(MAX_CHANGES)).collect();
+            let changes: Vec<Change> = self
+                .waiting
+                .drain(..self.waiting.len().min(MAX_CHANGES))
+                .collect();
             self.sent.insert(self.next, (changes.clone(), now));
             due.push((self.next, changes));
             self.next += 1;
         }
         due.into_iter()
-            .map(|(number, changes)| Message::Changes { stream: self.stream, number, changes })
+            .map(|(number, changes)| Message::Changes {
+                stream: self.stream,
+                number,
+                changes,
+            })
             .collect()
     }
 }
@@ -149,7 +174,14 @@ pub(super) struct Incoming {
 impl Incoming {
     /// `stream` has to be random: this node may have used small numbers before it was restarted.
     pub(super) fn new(stream: u64) -> Self {
-        Self { stream, has_begun: false, next: 0, early: BTreeMap::new(), sent_at: None, has_received: false }
+        Self {
+            stream,
+            has_begun: false,
+            next: 0,
+            early: BTreeMap::new(),
+            sent_at: None,
+            has_received: false,
+        }
     }
 
     /// Starts another stream if the sender does not know this one.
@@ -165,7 +197,12 @@ impl Incoming {
     }
 
     /// Handles a message, and returns the changes whose turn it is.
-    pub(super) fn receive(&mut self, stream: u64, number: u64, changes: Vec<Change>) -> Vec<Change> {
+    pub(super) fn receive(
+        &mut self,
+        stream: u64,
+        number: u64,
+        changes: Vec<Change>,
+    ) -> Vec<Change> {
         if stream != self.stream {
             return Vec::new();
         }
@@ -183,14 +220,21 @@ impl Incoming {
 
     /// The message that confirms what has arrived, if it is time for one.
     pub(super) fn due(&mut self, now: Instant) -> Option<Message> {
-        let is_due =
-            self.has_received || self.sent_at.is_none_or(|at| now.duration_since(at) >= CONFIRM_INTERVAL);
+        let is_due = self.has_received
+            || self
+                .sent_at
+                .is_none_or(|at| now.duration_since(at) >= CONFIRM_INTERVAL);
         is_due.then(|| {
             (self.sent_at, self.has_received) = (Some(now), false);
             if self.has_begun {
-                Message::Next { stream: self.stream, number: self.next }
+                Message::Next {
+                    stream: self.stream,
+                    number: self.next,
+                }
             } else {
-                Message::Start { stream: self.stream }
+                Message::Start {
+                    stream: self.stream,
+                }
             }
         })
     }
@@ -207,7 +251,10 @@ mod tests {
 
     fn change(port: u16) -> Change {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
-        Change::Closed(Key { client, frontend: client })
+        Change::Closed(Key {
+            client,
+            frontend: client,
+        })
     }
 
     #[test]
@@ -221,7 +268,8 @@ mod tests {
         assert!(outgoing.is_up_to_date(now));
     }
 
-    /// Passes messages between the two ends until all changes have arrived. `arrives` decides for each datagram.
+    /// Passes messages between the two ends until all changes have arrived. `arrives` decides for
+    /// each datagram.
     fn exchange(
         changes: &[Change],
         (outgoing, incoming): (&mut Outgoing, &mut Incoming),
@@ -241,7 +289,11 @@ mod tests {
             let count = messages.len();
             messages.rotate_right(count.min(1));
             for message in messages {
-                if let Message::Changes { stream, number, changes } = message
+                if let Message::Changes {
+                    stream,
+                    number,
+                    changes,
+                } = message
                     && arrives()
                 {
                     received.extend(incoming.receive(stream, number, changes));
@@ -277,11 +329,23 @@ mod tests {
         assert_eq!(incoming.due(now), Some(Message::Start { stream: 7 }));
         // The first message is lost, and the sender dies.
         assert_eq!(incoming.receive(7, 1, vec![change(1)]), []);
-        assert_eq!(incoming.due(now), Some(Message::Next { stream: 7, number: 0 }));
+        assert_eq!(
+            incoming.due(now),
+            Some(Message::Next {
+                stream: 7,
+                number: 0
+            })
+        );
         incoming.restart(7);
         assert_eq!(incoming.due(now), Some(Message::Start { stream: 8 }));
         assert_eq!(incoming.receive(7, 0, vec![change(1)]), []);
         assert_eq!(incoming.receive(8, 0, vec![change(2)]), [change(2)]);
-        assert_eq!(incoming.due(now), Some(Message::Next { stream: 8, number: 1 }));
+        assert_eq!(
+            incoming.due(now),
+            Some(Message::Next {
+                stream: 8,
+                number: 1
+            })
+        );
     }
 }

@@ -7,28 +7,31 @@
 //!   reset_ports              the ports of clients that have just reset a handshake
 //! ```
 //!
-//! Each connection passes these chains. Conntrack stores both translations, and applies them to the later packets.
+//! Each connection passes these chains. Conntrack stores both translations, and applies them to the
+//! later packets.
 //!
 //! ```text
 //!   client ──> track ──> to_backend: DNAT ──> from_vip: SNAT ──> backend
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only two rules. They lead to `unmatched` and to `ending`.
+//! Each packet passes `track`, so that chain has only two rules. They lead to `unmatched` and to
+//! `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
 //!
-//! The kernel translates addresses only while a table has a chain for that. So a [spare table](TableName::spare) keeps all connections
-//! during a reload of the host's firewall, and sends new ones to the backends. It has the same chains, because a script that reloads
-//! the firewall often flushes conntrack, too.
+//! The kernel translates addresses only while a table has a chain for that. So a [spare
+//! table](TableName::spare) keeps all connections during a reload of the host's firewall, and sends
+//! new ones to the backends. It has the same chains, because a script that reloads the firewall
+//! often flushes conntrack, too.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING, PREROUTING,
-    TYPE_PORT, TableName, element, pair,
+    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING,
+    PREROUTING, TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
 use crate::netlink::{Attributes, Version, octets};
@@ -41,18 +44,20 @@ use super::protocol::Frontend;
 /// The table sees IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
 
-/// The bit of a connection's mark that is set when the client has ended its direction. Other software may use lower bits.
+/// The bit of a connection's mark that is set when the client has ended its direction. Other
+/// software may use lower bits.
 pub(super) const CLIENT_ENDED: u32 = 1 << 29;
 /// The bit that is set when the backend has ended its direction.
 const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
-/// Mid-stream pickup: the entry has begun without a SYN, so its backend and its source port may be wrong.
+/// Mid-stream pickup: the entry has begun without a SYN, so its backend and its source port may be
+/// wrong.
 pub(super) const PICKED_UP: u32 = 1 << 28;
 
-/// Bits of [`Ct::Events`]. Each event costs about as much as a packet, so a short connection has only two: its
-/// completed handshake, and the mark of its end.
+/// Bits of [`Ct::Events`]. Each event costs about as much as a packet, so a short connection has
+/// only two: its completed handshake, and the mark of its end.
 const IPCT_DESTROY: u32 = 1 << 2;
 const IPCT_ASSURED: u32 = 1 << 4;
 const IPCT_MARK: u32 = 1 << 7;
@@ -74,7 +79,8 @@ const RESET_PORTS: &str = "reset_ports";
 /// A client repeats its first packet within this time.
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The first DNAT and the first SNAT count, so these chains have the lowest priority that the kernel allows. Masquerading has 100.
+/// The first DNAT and the first SNAT count, so these chains have the lowest priority that the
+/// kernel allows. Masquerading has 100.
 const FIRST_NAT: i32 = -199;
 /// After conntrack, and before the host's firewall.
 const AFTER_CONNTRACK: i32 = -150;
@@ -86,27 +92,73 @@ const AFTER_FIREWALL: i32 = 1000;
 const MAX_HOPS: u8 = 7;
 
 const FLOWTABLE: &str = "busy";
-/// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
+/// One packet of so many adds its connection to the flowtable. For a short connection that would
+/// cost more than it saves.
 const PACKETS_PER_OFFLOAD: u32 = 101;
 
-/// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
+/// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows
+/// the rules.
 pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
-    let mut batch = Batch::rewrite(FAMILY, table, "forward = kernel: NAT from the VIPs to the backends");
+    let mut batch = Batch::rewrite(
+        FAMILY,
+        table,
+        "forward = kernel: NAT from the VIPs to the backends",
+    );
     for (name, hook, comment) in [
-        ("to_backend", PREROUTING, "DNAT: new connections get the backends in turn"),
-        ("to_backend_from_here", OUTPUT, "DNAT for clients on the holder"),
-        ("from_vip", POSTROUTING, "SNAT to the VIP, so that replies reach whichever node holds it"),
+        (
+            "to_backend",
+            PREROUTING,
+            "DNAT: new connections get the backends in turn",
+        ),
+        (
+            "to_backend_from_here",
+            OUTPUT,
+            "DNAT for clients on the holder",
+        ),
+        (
+            "from_vip",
+            POSTROUTING,
+            "SNAT to the VIP, so that replies reach whichever node holds it",
+        ),
     ] {
         batch.add_base_chain(name, "nat", &batch.hook(hook, FIRST_NAT), comment);
     }
-    batch.add_filter_chain("track", PREROUTING, AFTER_CONNTRACK, "finds unknown and ending connections");
-    batch.add_filter_chain("track_from_here", OUTPUT, AFTER_CONNTRACK, "finds ending connections");
-    batch.add_filter_chain("unknown", INPUT, AFTER_CONNTRACK, "no reset while a conntrack entry is missing");
-    batch.add_filter_chain("own_icmp", OUTPUT, 0, "clients must not be redirected to a backend");
+    batch.add_filter_chain(
+        "track",
+        PREROUTING,
+        AFTER_CONNTRACK,
+        "finds unknown and ending connections",
+    );
+    batch.add_filter_chain(
+        "track_from_here",
+        OUTPUT,
+        AFTER_CONNTRACK,
+        "finds ending connections",
+    );
+    batch.add_filter_chain(
+        "unknown",
+        INPUT,
+        AFTER_CONNTRACK,
+        "no reset while a conntrack entry is missing",
+    );
+    batch.add_filter_chain(
+        "own_icmp",
+        OUTPUT,
+        0,
+        "clients must not be redirected to a backend",
+    );
     batch.add_chain("unmatched", "packets without a conntrack entry");
     batch.add_chain("ending", "packets with FIN or RST");
-    batch.add_chain("own_ending", "the conntrack mark records which sides have ended a forwarded connection");
-    batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
+    batch.add_chain(
+        "own_ending",
+        "the conntrack mark records which sides have ended a forwarded connection",
+    );
+    batch.add_set(
+        RESET_PORTS,
+        NFT_SET_TIMEOUT | NFT_SET_EVAL,
+        (TYPE_PORT, 2),
+        None,
+    );
     add_tracking_rules(&mut batch);
     for version in Version::ALL {
         // Each rule costs time for all packets, also for those that it does not match.
@@ -114,7 +166,12 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
             add_service_rules(&mut batch, version);
         }
         let icmp = version.packet().protocol_is(version.icmp);
-        batch.add_rule("own_icmp", &icmp.bytes_are(Header::Transport, 0, &[version.redirect]).drop());
+        batch.add_rule(
+            "own_icmp",
+            &icmp
+                .bytes_are(Header::Transport, 0, &[version.redirect])
+                .drop(),
+        );
     }
     for frontend in frontends {
         add_frontend(&mut batch, frontend);
@@ -122,7 +179,8 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     batch
 }
 
-/// Lets the packets of busy connections skip routing and rules, if they arrive on one of these interfaces.
+/// Lets the packets of busy connections skip routing and rules, if they arrive on one of these
+/// interfaces.
 pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) -> Batch {
     let mut batch = Batch::new(FAMILY, table);
     batch.add_flowtable(FLOWTABLE, interfaces);
@@ -134,10 +192,14 @@ pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) ->
     );
     for version in Version::ALL {
         let connection = with_dnat(version, tcp_packet(version));
-        let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
+        let sample = connection
+            .load_next(PACKETS_PER_OFFLOAD)
+            .has_none(&u32::MAX.to_ne_bytes());
         batch.add_rule(
             "offload",
-            &sample.offload(FLOWTABLE).because("a sample: too costly for short connections"),
+            &sample
+                .offload(FLOWTABLE)
+                .because("a sample: too costly for short connections"),
         );
     }
     batch
@@ -145,38 +207,65 @@ pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) ->
 
 /// Adds the sets of an IP version. Returns whether it has a frontend.
 fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool {
-    let listening: BTreeSet<SocketAddr> = frontends.iter().map(|frontend| frontend.address).collect();
-    let backends: BTreeSet<SocketAddr> =
-        frontends.iter().flat_map(|frontend| &frontend.all_backends).copied().collect();
+    let listening: BTreeSet<SocketAddr> =
+        frontends.iter().map(|frontend| frontend.address).collect();
+    let backends: BTreeSet<SocketAddr> = frontends
+        .iter()
+        .flat_map(|frontend| &frontend.all_backends)
+        .copied()
+        .collect();
     for (name, addresses) in [("frontends", &listening), ("backends", &backends)] {
         let addresses = addresses.iter().filter(|address| version.has(address.ip()));
         let elements = addresses.map(|address| element(&bytes(*address)));
         batch.add_fixed_set(&version.named(name), version.with_port(), elements);
     }
-    let vips: BTreeSet<_> = listening.iter().map(SocketAddr::ip).filter(|vip| version.has(*vip)).collect();
-    batch.add_fixed_set(&version.named("vips"), version.address, version.elements(vips.iter().copied()));
+    let vips: BTreeSet<_> = listening
+        .iter()
+        .map(SocketAddr::ip)
+        .filter(|vip| version.has(*vip))
+        .collect();
+    batch.add_fixed_set(
+        &version.named("vips"),
+        version.address,
+        version.elements(vips.iter().copied()),
+    );
     !vips.is_empty()
 }
 
-/// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
+/// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses
+/// them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let (address, version) = (frontend.address, Version::of(frontend.address.ip()));
-    let to =
-        tcp_packet(version).bytes_are(Header::Network, version.destination_offset, &octets(address.ip()));
+    let to = tcp_packet(version).bytes_are(
+        Header::Network,
+        version.destination_offset,
+        &octets(address.ip()),
+    );
     let to = to.destination_port_is(address.port());
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.usable_backends())
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
         .collect();
-    let path_check =
-        version.ttl(to.clone()).within(&[path_check::HOP_LIMIT - MAX_HOPS], &[path_check::HOP_LIMIT]);
+    let path_check = version.ttl(to.clone()).within(
+        &[path_check::HOP_LIMIT - MAX_HOPS],
+        &[path_check::HOP_LIMIT],
+    );
     let rules = [
         (
             "to_backend",
-            path_check.because("path checks have a counter of their own, to keep the clients' order"),
+            path_check
+                .because("path checks have a counter of their own, to keep the clients' order"),
         ),
-        ("to_backend", to.clone().because("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant")),
-        ("to_backend_from_here", to.only_to_this_host().because("not while another node has the VIP")),
+        (
+            "to_backend",
+            to.clone()
+                .because("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
+        ),
+        (
+            "to_backend_from_here",
+            to.only_to_this_host()
+                .because("not while another node has the VIP"),
+        ),
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
@@ -187,7 +276,9 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         } else if frontend.has_unchecked {
             batch.add_rule(
                 chain,
-                &rule.drop().because("the client repeats its SYN until a backend is checked"),
+                &rule
+                    .drop()
+                    .because("the client repeats its SYN until a backend is checked"),
             );
         }
     }
@@ -207,71 +298,117 @@ fn add_tracking_rules(batch: &mut Batch) {
     let tcp = || Rule::new().protocol_is(Transport::Tcp.number());
     let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
     let from = |side: &[u8], rule: Rule| rule.ct_is(Ct::Direction, side);
-    let early_reset = || with(RST).load_ct(Ct::Status, 0).has_none(&IPS_ASSURED.to_ne_bytes());
+    let early_reset = || {
+        with(RST)
+            .load_ct(Ct::Status, 0)
+            .has_none(&IPS_ASSURED.to_ne_bytes())
+    };
     let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let client_port = from(&FROM_CLIENT, early_reset()).load(Header::Transport, 0, 2, 0);
-    batch.add_rules("track", &[unknown(Rule::new()).jump("unmatched"), with(FIN | RST).jump("ending")]);
+    batch.add_rules(
+        "track",
+        &[
+            unknown(Rule::new()).jump("unmatched"),
+            with(FIN | RST).jump("ending"),
+        ],
+    );
     batch.add_rule("track_from_here", &with(FIN | RST).jump("ending"));
     batch.add_rule("unmatched", &tcp_flags(with(SYN)).has_none(&[ACK]).accept());
     let bare_reset = tcp_flags(from(&FROM_CLIENT, early_reset())).has_none(&[ACK]);
     let both_ended = marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED);
     let rules = [
-        from(&FROM_BACKEND, early_reset()).drop().because("a backend refuses: the next SYN gets another one"),
-        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a connection whose entry is
-        // missing. Then it answers a SYN with an ACK, and the client answers that with a reset and another SYN.
+        from(&FROM_BACKEND, early_reset())
+            .drop()
+            .because("a backend refuses: the next SYN gets another one"),
+        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a
+        // connection whose entry is missing. Then it answers a SYN with an ACK, and the client
+        // answers that with a reset and another SYN.
         client_port
             .renew_in(RESET_PORTS, RESET_PORT_LIFETIME)
             .because("the backend still uses this source port"),
-        bare_reset.drop().because("it would end the other connection with this source port"),
+        bare_reset
+            .drop()
+            .because("it would end the other connection with this source port"),
         with(RST).mark(ENDED),
         from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED),
         from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED),
-        both_ended.limit_events(IPCT_MARK).because("ct event: only MARK; numgen mod 1 is a constant"),
+        both_ended
+            .limit_events(IPCT_MARK)
+            .because("ct event: only MARK; numgen mod 1 is a constant"),
     ];
     batch.add_rules("own_ending", &rules);
 }
 
 /// Adds the rules that are the same for all services of one IP version.
 fn add_service_rules(batch: &mut Batch, version: Version) {
-    let [frontends, backends, vips] = ["frontends", "backends", "vips"].map(|set| version.named(set));
+    let [frontends, backends, vips] =
+        ["frontends", "backends", "vips"].map(|set| version.named(set));
     let packet = || tcp_packet(version);
     // The search in a set comes after the comparisons of the rule, which are cheaper.
     let to = |set: &str, rule| {
-        version.destination(rule).load(Header::Transport, 2, 2, version.next_register()).in_set(set)
+        version
+            .destination(rule)
+            .load(Header::Transport, 2, 2, version.next_register())
+            .in_set(set)
     };
     let from_vip = |rule: Rule, is_random| {
-        // Not a connection that another program has sent elsewhere. In the other order, nft(8) could not read its
-        // own listing.
+        // Not a connection that another program has sent elsewhere. In the other order, nft(8)
+        // could not read its own listing.
         let to_backend = with_dnat(version, to(&backends, rule));
-        to_backend.load_ct(version.original_destination, 0).snat(version, is_random)
+        to_backend
+            .load_ct(version.original_destination, 0)
+            .snat(version, is_random)
     };
     // The proxy and the health checks have the same backends, but they use the node's own address.
-    let stray = version.source(unknown(packet())).load(Header::Transport, 0, 2, version.next_register());
+    let stray =
+        version
+            .source(unknown(packet()))
+            .load(Header::Transport, 0, 2, version.next_register());
     let stray = version.destination(stray.in_set(&backends)).in_set(&vips);
-    let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
+    let stray = stray
+        .load(Header::Transport, 2, 2, 0)
+        .at_least(&FIRST_SOURCE_PORT.to_be_bytes());
     let continues = to(&frontends, tcp_flags(packet()).has_none(&[SYN]));
-    let was_reset = packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
+    let was_reset = packet()
+        .load(Header::Transport, 0, 2, 0)
+        .in_set(RESET_PORTS);
     let bare_reset = tcp_flags(tcp_flags(packet()).has_any(&[RST])).has_none(&[ACK]);
     let own_reset = version.source(to(&backends, bare_reset)).in_set(&vips);
     let lone_end = to(&frontends, tcp_flags(unknown(packet())).has_any(&[FIN]));
     let ending = [
-        own_reset.drop().because("a path check has got the port of a connection whose entry is missing"),
+        own_reset
+            .drop()
+            .because("a path check has got the port of a connection whose entry is missing"),
         with_dnat(version, packet()).jump("own_ending"),
     ];
     batch.add_rules("ending", &ending);
     let unknown = [
-        lone_end.drop().because("a FIN begins no entry; the client sends it again"),
-        stray.clone().drop().because("the replica is late; the backend sends the packet again"),
+        lone_end
+            .drop()
+            .because("a FIN begins no entry; the client sends it again"),
+        stray
+            .clone()
+            .drop()
+            .because("the replica is late; the backend sends the packet again"),
     ];
     batch.add_rules("unknown", &unknown);
     let unmatched = [
-        continues.clone().mark_as_unknown().because("for the ring: the former holder may have it"),
-        // A wrong backend's reset is dropped, so the client repeats its packet until it meets the right one.
-        continues.mark(PICKED_UP).because("mid-stream pickup: the backend may be the wrong one"),
-        stray.mark_as_unknown().because("for the ring: the former holder may have it"),
+        continues
+            .clone()
+            .mark_as_unknown()
+            .because("for the ring: the former holder may have it"),
+        // A wrong backend's reset is dropped, so the client repeats its packet until it meets the
+        // right one.
+        continues
+            .mark(PICKED_UP)
+            .because("mid-stream pickup: the backend may be the wrong one"),
+        stray
+            .mark_as_unknown()
+            .because("for the ring: the former holder may have it"),
     ];
     batch.add_rules("unmatched", &unmatched);
-    let random_port = from_vip(was_reset, true).because("the repeated SYN needs another source port");
+    let random_port =
+        from_vip(was_reset, true).because("the repeated SYN needs another source port");
     batch.add_rules("from_vip", &[random_port, from_vip(packet(), false)]);
 }
 
@@ -280,12 +417,15 @@ fn with_dnat(version: Version, rule: Rule) -> Rule {
     let original = rule.load_ct(version.original_destination, 0);
     let original = original.load_ct(Ct::DestinationPort, version.next_register());
     let to_frontend = original.in_set(&version.named("frontends"));
-    to_frontend.load_ct(Ct::Status, 0).has_any(&IPS_DST_NAT.to_ne_bytes())
+    to_frontend
+        .load_ct(Ct::Status, 0)
+        .has_any(&IPS_DST_NAT.to_ne_bytes())
 }
 
 /// Continues `rule` for a packet that fits no connection that the kernel knows.
 fn unknown(rule: Rule) -> Rule {
-    rule.load_ct(Ct::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
+    rule.load_ct(Ct::State, 0)
+        .has_any(&(NEW | INVALID).to_ne_bytes())
 }
 
 /// Address and port as in a packet, each padded to four bytes.

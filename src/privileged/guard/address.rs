@@ -6,7 +6,8 @@
 //! * as deprecated: the kernel does not choose them as the source of new connections;
 //! * with a protocol number of their own, which `ip -details address` shows.
 //!
-//! If the interface has no other address in the subnet of a VIP, the VIP brings a route to this subnet.
+//! If the interface has no other address in the subnet of a VIP, the VIP brings a route to this
+//! subnet.
 
 mod batch;
 mod routes;
@@ -50,7 +51,8 @@ pub(super) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.
 const PROTOCOL: u8 = 0xc7;
 
-/// How often, and after which pause, the kernel is asked whether a new IPv6 address receives packets.
+/// How often, and after which pause, the kernel is asked whether a new IPv6 address receives
+/// packets.
 const ROUTE_QUERIES: u32 = 25;
 const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 
@@ -136,36 +138,51 @@ pub(super) struct Link {
     pub(super) up: bool,
     /// The interface can have IPv6 addresses.
     pub(super) has_ipv6: bool,
-    /// The fence has to cover this interface. False for the loopback interface and for ports of a bridge or a bond: the
-    /// fence covers the bridge or bond itself.
+    /// The fence has to cover this interface. False for the loopback interface and for ports of a
+    /// bridge or a bond: the fence covers the bridge or bond itself.
     pub(super) needs_fence: bool,
 }
 
 impl Kernel {
     /// Opens the connection, and a stream of changes. Needs a tokio runtime.
     pub(super) fn open() -> io::Result<(Self, impl futures_util::Stream<Item = Change> + Unpin)> {
-        let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+        let groups = [
+            MulticastGroup::Link,
+            MulticastGroup::Ipv4Ifaddr,
+            MulticastGroup::Ipv6Ifaddr,
+        ];
         let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
         tokio::spawn(connection);
-        let changes = messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
-        let (queries, requests) = (Requests::start("netlink", None), Requests::start("addresses", None));
+        let changes =
+            messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
+        let (queries, requests) = (
+            Requests::start("netlink", None),
+            Requests::start("addresses", None),
+        );
         let error = queries.error().or(requests.error());
         error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }
 
-    /// Runs a [`query`] on its thread, which also parses the answer: with many interfaces that would stall the guard.
+    /// Runs a [`query`] on its thread, which also parses the answer: with many interfaces that
+    /// would stall the guard.
     async fn query<T>(&self, request: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<T>>
     where
         T: Parseable<[u8]> + Send + 'static,
     {
-        self.queries.run(move |socket| query(socket, request, flags, usize::MAX)).wait().await
+        self.queries
+            .run(move |socket| query(socket, request, flags, usize::MAX))
+            .wait()
+            .await
     }
 
     /// The interface with this name.
     pub(super) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.into()));
-        match self.query(RouteNetlinkMessage::GetLink(request), NLM_F_ACK).await {
+        match self
+            .query(RouteNetlinkMessage::GetLink(request), NLM_F_ACK)
+            .await
+        {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             found => Ok(found?.first().map(link)),
         }
@@ -174,10 +191,16 @@ impl Kernel {
     /// All interfaces.
     pub(super) async fn links(&self) -> io::Result<Vec<Link>> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
-        Ok(self.query(request, NLM_F_DUMP).await?.iter().map(link).collect())
+        Ok(self
+            .query(request, NLM_F_DUMP)
+            .await?
+            .iter()
+            .map(link)
+            .collect())
     }
 
-    /// All addresses of an interface that can be used: not those that are still checked for duplicates, or are one.
+    /// All addresses of an interface that can be used: not those that are still checked for
+    /// duplicates, or are one.
     pub(super) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
         let mut addresses = self.all_addresses().await?;
         let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
@@ -190,39 +213,62 @@ impl Kernel {
     /// The addresses of all interfaces.
     pub(super) async fn all_addresses(&self) -> io::Result<Vec<InterfaceAddress>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        Ok(self.query(request, NLM_F_DUMP).await?.into_iter().filter_map(InterfaceAddress::new).collect())
+        Ok(self
+            .query(request, NLM_F_DUMP)
+            .await?
+            .into_iter()
+            .filter_map(InterfaceAddress::new)
+            .collect())
     }
 
-    /// Makes changes, and returns the errors by address. The first request is sent when the future is polled for the first
-    /// time.
+    /// Makes changes, and returns the errors by address. The first request is sent when the future
+    /// is polled for the first time.
     pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
         changes.apply(self.requests.clone())
     }
 
-    /// Waits until a new IPv6 address receives packets, but only for some milliseconds. The kernel adds its local route later
-    /// than the address, in one queue for all addresses.
+    /// Waits until a new IPv6 address receives packets, but only for some milliseconds. The kernel
+    /// adds its local route later than the address, in one queue for all addresses.
     pub(super) async fn await_local_route(&self, address: Ipv6Addr) {
         for _ in 0..ROUTE_QUERIES {
-            let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
+            let query = RouteMessageBuilder::<Ipv6Addr>::new()
+                .destination_prefix(address, 128)
+                .build();
             // Without a route the kernel reports an error.
-            let found = self.query::<RouteMessage>(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK).await;
-            if found.unwrap_or_default().iter().any(|route| route.header.kind == RouteType::Local) {
+            let found = self
+                .query::<RouteMessage>(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK)
+                .await;
+            if found
+                .unwrap_or_default()
+                .iter()
+                .any(|route| route.header.kind == RouteType::Local)
+            {
                 return;
             }
             tokio::time::sleep(ROUTE_QUERY_PAUSE).await;
         }
     }
 
-    /// Removes the neighbours of an interface that have not answered. To be called when a cable is plugged in again.
+    /// Removes the neighbours of an interface that have not answered. To be called when a cable is
+    /// plugged in again.
     ///
-    /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets for it until then.
+    /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets
+    /// for it until then.
     pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
         let is_unresolved = |neighbour: &NeighbourMessage| {
             neighbour.header.ifindex == interface
-                && matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
+                && matches!(
+                    neighbour.header.state,
+                    NeighbourState::Incomplete | NeighbourState::Failed
+                )
         };
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        for neighbour in self.query(request, NLM_F_DUMP).await?.into_iter().filter(is_unresolved) {
+        for neighbour in self
+            .query(request, NLM_F_DUMP)
+            .await?
+            .into_iter()
+            .filter(is_unresolved)
+        {
             let removal = encode(RouteNetlinkMessage::DelNeighbour(neighbour), NLM_F_ACK, 0);
             match self.queries.send(removal).wait().await?.accepted() {
                 // The kernel has removed it meanwhile.
@@ -242,7 +288,10 @@ fn query<T: Parseable<[u8]>>(
     limit: usize,
 ) -> io::Result<Vec<T>> {
     let messages = netlink::request_first(socket, &encode(request, flags, 0), limit)?.accepted()?;
-    Ok(messages.iter().filter_map(|message| T::parse(message).ok()).collect())
+    Ok(messages
+        .iter()
+        .filter_map(|message| T::parse(message).ok())
+        .collect())
 }
 
 /// One message of a request, with its header and its padding.
@@ -265,12 +314,14 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
     match message {
         RouteNetlinkMessage::NewAddress(message) if is_lease(&message) => None,
         RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
-            Some(Change::Address { interface: message.header.index })
+            Some(Change::Address {
+                interface: message.header.index,
+            })
         }
         RouteNetlinkMessage::NewLink(message) => Some(Change::Link(link(&message))),
-        RouteNetlinkMessage::DelLink(message) => {
-            Some(Change::LinkRemoved { interface: message.header.index })
-        }
+        RouteNetlinkMessage::DelLink(message) => Some(Change::LinkRemoved {
+            interface: message.header.index,
+        }),
         _ => None,
     }
 }
@@ -284,30 +335,52 @@ fn is_lease(message: &AddressMessage) -> bool {
 
 /// A machine that has answered the kernel at some time.
 fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
-    let address = message.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-        _ => None,
-    })?;
-    let mac = message.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac),
-        _ => None,
-    })?;
+    let address = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
+                Some(IpAddr::V4(*address))
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+                Some(IpAddr::V6(*address))
+            }
+            _ => None,
+        })?;
+    let mac = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => {
+                <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac)
+            }
+            _ => None,
+        })?;
     let is_machine = !address.is_multicast() && mac != Mac::default() && mac.0[0] & 1 == 0;
-    is_machine.then_some(Neighbour { interface: message.header.ifindex, address, mac: Some(mac) })
+    is_machine.then_some(Neighbour {
+        interface: message.header.ifindex,
+        address,
+        mac: Some(mac),
+    })
 }
 
 /// The address that a message is about. IPv6 messages have it in another attribute.
 fn local_address(message: &AddressMessage) -> Option<IpAddr> {
-    let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(address) => Some(*address),
-        _ => None,
-    });
-    local.or_else(|| {
-        message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Address(address) => Some(*address),
+    let local = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Local(address) => Some(*address),
             _ => None,
-        })
+        });
+    local.or_else(|| {
+        message
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                AddressAttribute::Address(address) => Some(*address),
+                _ => None,
+            })
     })
 }
 
@@ -336,17 +409,20 @@ fn link(message: &LinkMessage) -> Link {
     link
 }
 
-/// Whether an interface can have IPv6 addresses. Without support for IPv6, the kernel reports nothing about it.
+/// Whether an interface can have IPv6 addresses. Without support for IPv6, the kernel reports
+/// nothing about it.
 fn has_ipv6(families: &[AfSpecUnspec]) -> bool {
     let ipv6 = families.iter().filter_map(|family| match family {
         AfSpecUnspec::Inet6(settings) => Some(settings),
         _ => None,
     });
-    ipv6.flatten()
-        .any(|setting| matches!(setting, AfSpecInet6::DevConf(settings) if settings.disable_ipv6 == 0))
+    ipv6.flatten().any(
+        |setting| matches!(setting, AfSpecInet6::DevConf(settings) if settings.disable_ipv6 == 0),
+    )
 }
 
-/// Whether an interface is a port of a bridge or a bond. An interface in a VRF also has a controller, but is no port.
+/// Whether an interface is a port of a bridge or a bond. An interface in a VRF also has a
+/// controller, but is no port.
 fn is_port(message: &LinkMessage) -> bool {
     let has_controller = message
         .attributes

@@ -1,4 +1,5 @@
-//! Time-critical work: the monotonic clock, and how the guard and the driver run before everything else.
+//! Time-critical work: the monotonic clock, and how the guard and the driver run before everything
+//! else.
 
 use std::io;
 
@@ -6,9 +7,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use chinthe_core::Time;
 
-/// The real-time priority of the driver: below the kernel's interrupt threads (50), above all ordinary processes.
+/// The real-time priority of the driver: below the kernel's interrupt threads (50), above all
+/// ordinary processes.
 pub const DRIVER_PRIORITY: i32 = 10;
-/// The real-time priority of the guard. It has to remove an address on time even if the driver is busy.
+/// The real-time priority of the guard. It has to remove an address on time even if the driver is
+/// busy.
 pub(crate) const GUARD_PRIORITY: i32 = 11;
 
 /// The time of the monotonic clock, which is the same in all processes.
@@ -17,14 +20,17 @@ pub fn now() -> Time {
     Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
 }
 
-/// Gives the calling thread a real-time priority. Needs `CAP_SYS_NICE` or `RLIMIT_RTPRIO`; the program also works
-/// without.
+/// Gives the calling thread a real-time priority. Needs `CAP_SYS_NICE` or `RLIMIT_RTPRIO`; the
+/// program also works without.
 #[allow(unsafe_code)]
 pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
-    let parameter = libc::sched_param { sched_priority: priority };
+    let parameter = libc::sched_param {
+        sched_priority: priority,
+    };
     // Threads and processes that this thread starts later are ordinary again.
     let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
-    // SAFETY: the call reads `parameter`, which lives long enough, and changes only the calling thread.
+    // SAFETY: the call reads `parameter`, which lives long enough, and changes only the calling
+    // thread.
     if unsafe { libc::sched_setscheduler(0, policy, &raw const parameter) } == 0 {
         Ok(())
     } else {
@@ -32,8 +38,8 @@ pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
     }
 }
 
-/// Locks the memory of this process, so that it never waits for a disk. Works only without a limit on locked memory:
-/// with a limit, a later allocation could fail.
+/// Locks the memory of this process, so that it never waits for a disk. Works only without a limit
+/// on locked memory: with a limit, a later allocation could fail.
 #[allow(unsafe_code)]
 pub fn lock_memory() -> io::Result<()> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock);
@@ -48,7 +54,8 @@ pub fn lock_memory() -> io::Result<()> {
     }
 }
 
-/// Returns the free pages of the heap to the kernel. Parsing a large configuration leaves more of them than the process uses.
+/// Returns the free pages of the heap to the kernel. Parsing a large configuration leaves more of
+/// them than the process uses.
 #[allow(unsafe_code)]
 pub fn release_free_memory() {
     // SAFETY: the call changes only memory that is free. Other C libraries return it by themselves.

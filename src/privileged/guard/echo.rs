@@ -1,7 +1,7 @@
 //! ICMP echo requests ("ping") to VIPs: RFC 792 and RFC 4443.
 //!
-//! They tell a machine that really uses an address from one that only answers ARP or ND for it, such as a forger or a
-//! machine with an outdated entry.
+//! They tell a machine that really uses an address from one that only answers ARP or ND for it,
+//! such as a forger or a machine with an outdated entry.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -37,11 +37,18 @@ impl Echo {
             socket.bind_device(Some(interface.as_bytes()))?;
             Ok::<_, io::Error>(socket)
         };
-        let ipv6 = match with_ipv6.then(|| open(Domain::IPV6, Protocol::ICMPV6)).transpose() {
+        let ipv6 = match with_ipv6
+            .then(|| open(Domain::IPV6, Protocol::ICMPV6))
+            .transpose()
+        {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
             opened => opened?,
         };
-        Ok(Self { ipv4: open(Domain::IPV4, Protocol::ICMPV4)?, ipv6, identifier: std::process::id() as u16 })
+        Ok(Self {
+            ipv4: open(Domain::IPV4, Protocol::ICMPV4)?,
+            ipv6,
+            identifier: std::process::id() as u16,
+        })
     }
 
     /// Sends a request to an address. A request that can't be sent has no reply either.
@@ -50,7 +57,9 @@ impl Echo {
         let _ = match (address, &self.ipv6) {
             (IpAddr::V4(_), _) => self.ipv4.send_to(&request(REQUEST, self.identifier), &to),
             // The kernel computes the checksum for IPv6.
-            (IpAddr::V6(_), Some(socket)) => socket.send_to(&request(REQUEST_IPV6, self.identifier), &to),
+            (IpAddr::V6(_), Some(socket)) => {
+                socket.send_to(&request(REQUEST_IPV6, self.identifier), &to)
+            }
             (IpAddr::V6(_), None) => Ok(0),
         };
     }
@@ -60,17 +69,25 @@ impl Echo {
         let mut replied = Vec::new();
         let mut packet = [0; MAX_PACKET];
         for _ in 0..MAX_READS {
-            let Ok(length) = (&self.ipv4).read(&mut packet) else { break };
-            replied.extend(replying_ipv4(&packet[..length], self.identifier).map(IpAddr::from));
-        }
-        let Some(ipv6) = &self.ipv6 else { return replied };
-        for _ in 0..MAX_READS {
-            // Unlike the IPv4 socket, this one delivers the message without the IP header.
-            let Ok((length, _, Some(sender))) = recvfrom(ipv6, &mut packet[..], RecvFlags::empty()) else {
+            let Ok(length) = (&self.ipv4).read(&mut packet) else {
                 break;
             };
-            if is_reply(&packet[..length.min(MAX_PACKET)], REPLY_IPV6, self.identifier)
-                && let Ok(sender) = SocketAddr::try_from(sender)
+            replied.extend(replying_ipv4(&packet[..length], self.identifier).map(IpAddr::from));
+        }
+        let Some(ipv6) = &self.ipv6 else {
+            return replied;
+        };
+        for _ in 0..MAX_READS {
+            // Unlike the IPv4 socket, this one delivers the message without the IP header.
+            let Ok((length, _, Some(sender))) = recvfrom(ipv6, &mut packet[..], RecvFlags::empty())
+            else {
+                break;
+            };
+            if is_reply(
+                &packet[..length.min(MAX_PACKET)],
+                REPLY_IPV6,
+                self.identifier,
+            ) && let Ok(sender) = SocketAddr::try_from(sender)
             {
                 replied.push(sender.ip());
             }
@@ -108,7 +125,10 @@ mod tests {
     fn the_words_of_a_request_with_its_checksum_add_up_to_ffff() {
         for identifier in [0, 1, 0xf7ff, 0xf800, 0xffff] {
             let words = request(REQUEST, identifier);
-            let sum: u32 = words.chunks(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
+            let sum: u32 = words
+                .chunks(2)
+                .map(|w| u32::from(u16::from_be_bytes([w[0], w[1]])))
+                .sum();
             assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff, "{identifier:#x}");
         }
     }
@@ -123,7 +143,10 @@ mod tests {
             packet[24..26].copy_from_slice(&identifier.to_be_bytes());
             packet
         };
-        assert_eq!(replying_ipv4(&packet(REPLY, 7), 7), Some(Ipv4Addr::new(192, 168, 56, 69)));
+        assert_eq!(
+            replying_ipv4(&packet(REPLY, 7), 7),
+            Some(Ipv4Addr::new(192, 168, 56, 69))
+        );
         assert_eq!(replying_ipv4(&packet(REPLY, 8), 7), None);
         assert_eq!(replying_ipv4(&packet(REQUEST, 7), 7), None);
         let whole = packet(REPLY, 7);

@@ -1,6 +1,7 @@
 //! Packet filters (classic BPF) that the kernel runs for the guard's packet sockets.
 //!
-//! Without them the guard would have to read all ARP packets of the network, and all IPv6 traffic of the machine.
+//! Without them the guard would have to read all ARP packets of the network, and all IPv6 traffic
+//! of the machine.
 
 use std::net::IpAddr;
 
@@ -15,8 +16,8 @@ const ARP_TARGET: u32 = 24;
 /// The largest number of addresses in a filter. Older kernels refuse programs of more than 20 KiB.
 const MAX_ADDRESSES: usize = 512;
 
-/// Accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations that machines send before they use an
-/// address: those from the unspecified address (RFC 4862 section 5.4.3).
+/// Accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations that machines
+/// send before they use an address: those from the unspecified address (RFC 4862 section 5.4.3).
 pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
     const ICMPV6: u32 = 58;
     const SOLICITATION: u32 = 135;
@@ -36,32 +37,55 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
     ]
 }
 
-/// Accepts ARP packets whose sender claims one of the addresses, or probes one: RFC 5227 section 2.1.1. It is empty, and so
-/// accepts all packets, if there are too many addresses.
+/// Accepts ARP packets whose sender claims one of the addresses, or probes one: RFC 5227 section
+/// 2.1.1. It is empty, and so accepts all packets, if there are too many addresses.
 pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
     // A probe has no sender's address. Then the target's counts.
-    let mut filter = vec![load_word(ARP_SENDER), skip_unless(0, 1), load_word(ARP_TARGET)];
+    let mut filter = vec![
+        load_word(ARP_SENDER),
+        skip_unless(0, 1),
+        load_word(ARP_TARGET),
+    ];
     for address in addresses {
         if let IpAddr::V4(address) = address {
             filter.extend([skip_unless(address.to_bits(), 1), accept(MAX_PACKET as u32)]);
         }
     }
     filter.push(accept(0));
-    if filter.len() > 2 * MAX_ADDRESSES + 4 { Vec::new() } else { filter }
+    if filter.len() > 2 * MAX_ADDRESSES + 4 {
+        Vec::new()
+    } else {
+        filter
+    }
 }
 
 fn load_byte(offset: u32) -> SockFilter {
-    SockFilter::new((libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16, 0, 0, offset)
+    SockFilter::new(
+        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16,
+        0,
+        0,
+        offset,
+    )
 }
 
 /// Loads four bytes as a number in the network's byte order.
 fn load_word(offset: u32) -> SockFilter {
-    SockFilter::new((libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16, 0, 0, offset)
+    SockFilter::new(
+        (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16,
+        0,
+        0,
+        offset,
+    )
 }
 
 /// Skips the next instructions, `count` of them, unless the loaded number is `value`.
 fn skip_unless(value: u32, count: u8) -> SockFilter {
-    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 0, count, value)
+    SockFilter::new(
+        (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
+        0,
+        count,
+        value,
+    )
 }
 
 /// Accepts the first `length` bytes of the packet. Zero drops it.
@@ -77,7 +101,9 @@ fn accepted(filter: &[SockFilter], packets: &[Vec<u8>]) -> Vec<usize> {
 
     let (sender, receiver) =
         Socket::pair(Domain::UNIX, Type::DGRAM.nonblocking(), None).expect("a socket pair");
-    receiver.attach_filter(filter).expect("the kernel accepts the filter");
+    receiver
+        .attach_filter(filter)
+        .expect("the kernel accepts the filter");
     let mut accepted = Vec::new();
     for (index, packet) in packets.iter().enumerate() {
         // For a packet that the filter drops, sending can fail.
@@ -112,7 +138,11 @@ mod tests {
     fn only_arp_packets_that_claim_or_probe_one_of_the_addresses_are_accepted() {
         let vips = [Ipv4Addr::new(192, 0, 2, 10), Ipv4Addr::new(192, 0, 2, 11)];
         let other = Ipv4Addr::new(192, 0, 2, 12);
-        let addresses = [vips[0].into(), IpAddr::from([0x20, 1, 0xd, 0xb8, 0, 0, 0, 1]), vips[1].into()];
+        let addresses = [
+            vips[0].into(),
+            IpAddr::from([0x20, 1, 0xd, 0xb8, 0, 0, 0, 1]),
+            vips[1].into(),
+        ];
         let packets = [
             announcement(vips[0]),
             announcement(other),
@@ -128,10 +158,15 @@ mod tests {
     #[test]
     fn there_is_no_filter_for_more_than_512_addresses() {
         let addresses = |count: u32| -> Vec<IpAddr> {
-            (0..count).map(|n| Ipv4Addr::from_bits(0xc000_0200 + n).into()).collect()
+            (0..count)
+                .map(|n| Ipv4Addr::from_bits(0xc000_0200 + n).into())
+                .collect()
         };
         let last = announcement(Ipv4Addr::from_bits(0xc000_0200 + MAX_ADDRESSES as u32 - 1));
-        assert_eq!(accepted(&super::arp(&addresses(MAX_ADDRESSES as u32)), &[last]), [0]);
+        assert_eq!(
+            accepted(&super::arp(&addresses(MAX_ADDRESSES as u32)), &[last]),
+            [0]
+        );
         assert!(super::arp(&addresses(MAX_ADDRESSES as u32 + 1)).is_empty());
     }
 

@@ -1,7 +1,7 @@
 //! The number of a daemon in its network namespace.
 //!
-//! Several daemons can run in one network namespace, each with its own addresses and ports. The number tells apart what
-//! they change in the kernel.
+//! Several daemons can run in one network namespace, each with its own addresses and ports. The
+//! number tells apart what they change in the kernel.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::linux::net::SocketAddrExt;
@@ -10,8 +10,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// A number that no other running daemon in this network namespace has.
 pub struct Instance {
     number: u8,
-    /// The socket's name contains the number. The kernel allows each name once per network namespace, and frees it when the daemon
-    /// ends.
+    /// The socket's name contains the number. The kernel allows each name once per network
+    /// namespace, and frees it when the daemon ends.
     socket: Option<UnixDatagram>,
 }
 
@@ -20,17 +20,29 @@ impl Instance {
     pub fn claim() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
-            Some(Self { number, socket: Some(UnixDatagram::bind_addr(&name).ok()?) })
+            Some(Self {
+                number,
+                socket: Some(UnixDatagram::bind_addr(&name).ok()?),
+            })
         };
-        // Only another program could take all names. Then the daemon works as if it were the only one.
-        (1..=u8::MAX).find_map(claim).unwrap_or(Self { number: 1, socket: None })
+        // Only another program could take all names. Then the daemon works as if it were the only
+        // one.
+        (1..=u8::MAX).find_map(claim).unwrap_or(Self {
+            number: 1,
+            socket: None,
+        })
     }
 
     /// The number of the old daemon, from its [`socket`](Self::socket).
     pub fn inherit(socket: UnixDatagram) -> Option<Self> {
         let address = socket.local_addr().ok()?;
-        let (_, number) = str::from_utf8(address.as_abstract_name()?).ok()?.rsplit_once('-')?;
-        Some(Self { number: number.parse().ok()?, socket: Some(socket) })
+        let (_, number) = str::from_utf8(address.as_abstract_name()?)
+            .ok()?
+            .rsplit_once('-')?;
+        Some(Self {
+            number: number.parse().ok()?,
+            socket: Some(socket),
+        })
     }
 
     /// The socket that reserves the number. An upgrade passes it on.

@@ -1,24 +1,26 @@
 //! The guard: a small child process that puts VIPs on the network and takes them off again.
 //!
-//! The daemon decides which VIPs this node holds, and does everything else without privileges. The guard uses
-//! `CAP_NET_ADMIN` (addresses, fence, resets) and `CAP_NET_RAW` (ARP, ND and ICMP probes, announcements). Its decisions are in
-//! [`chinthe_core::guard`].
+//! The daemon decides which VIPs this node holds, and does everything else without privileges. The
+//! guard uses `CAP_NET_ADMIN` (addresses, fence, resets) and `CAP_NET_RAW` (ARP, ND and ICMP
+//! probes, announcements). Its decisions are in [`chinthe_core::guard`].
 //!
 //! ```text
 //!   daemon ── orders: Hold, Release, Announce, Probe, … ──> guard ── netlink ──────> kernel: addresses, fence
 //!          <── reports: Held, Expired, Answered, Link, … ──       ── ARP, ND, ICMP ─> network
 //! ```
 //!
-//! A *hold* is the time during which the guard keeps the addresses of a VIP on this node. It has a deadline, about
-//! `hang_timeout` away. The daemon renews it with each advertisement, and the guard confirms that. This covers all failures:
+//! A *hold* is the time during which the guard keeps the addresses of a VIP on this node. It has a
+//! deadline, about `hang_timeout` away. The daemon renews it with each advertisement, and the guard
+//! confirms that. This covers all failures:
 //!
-//! * The daemon dies: the channel closes. The guard removes the addresses and resigns in the daemon's name, so that a peer
-//!   takes over at once.
+//! * The daemon dies: the channel closes. The guard removes the addresses and resigns in the
+//!   daemon's name, so that a peer takes over at once.
 //! * The daemon hangs: it does not renew its holds. The guard does the same at their deadlines.
-//! * The guard dies or hangs: the daemon gets no reply. It lets the launcher start another guard, which continues the holds.
-//! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks the VIPs after about
-//!   the same time. The addresses also have a lifetime of a few seconds, the *lease*. As no guard renews it, the kernel
-//!   removes them.
+//! * The guard dies or hangs: the daemon gets no reply. It lets the launcher start another guard,
+//!   which continues the holds.
+//! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks
+//!   the VIPs after about the same time. The addresses also have a lifetime of a few seconds, the
+//!   *lease*. As no guard renews it, the kernel removes them.
 
 mod address;
 pub mod clock;
@@ -63,7 +65,9 @@ pub fn main() -> ExitCode {
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
-    run_as(Role::Guard, capabilities, |socket, scope, _| process::main(socket, scope))
+    run_as(Role::Guard, capabilities, |socket, scope, _| {
+        process::main(socket, scope)
+    })
 }
 
 /// The daemon's handle on its guard process.
@@ -97,8 +101,8 @@ pub enum GuardError {
 }
 
 impl Guard {
-    /// Starts a guard without waiting for it. Its first report is [`Report::Started`] or [`Report::Refused`]. It
-    /// accepts orders immediately.
+    /// Starts a guard without waiting for it. Its first report is [`Report::Started`] or
+    /// [`Report::Refused`]. It accepts orders immediately.
     pub fn start(
         launcher: Arc<Launcher>,
         config: GuardConfig,
@@ -106,8 +110,14 @@ impl Guard {
     ) -> Result<Self, GuardError> {
         let (channel, socket) = Channel::pair()?;
         launcher.start(Role::Guard, socket.as_fd())?;
-        let guard = Self { launcher, channel, early: Vec::new() };
-        guard.channel.send(&Order::Start(config), owner.map(|owner| owner.0.as_fd()))?;
+        let guard = Self {
+            launcher,
+            channel,
+            early: Vec::new(),
+        };
+        guard
+            .channel
+            .send(&Order::Start(config), owner.map(|owner| owner.0.as_fd()))?;
         Ok(guard)
     }
 
@@ -128,14 +138,16 @@ impl Guard {
         self.channel.flush().map_err(lost)
     }
 
-    /// Kills a guard that does not work. Its addresses stay for the next guard, or until the kernel removes them.
+    /// Kills a guard that does not work. Its addresses stay for the next guard, or until the kernel
+    /// removes them.
     pub fn kill(self) {
         // Fails if the launcher is dead. Then this process dies, too.
         let _ = self.launcher.kill(Role::Guard);
-        // A guard that is not dead yet would remove its addresses when the channel closes. It can be stuck in the kernel for a
-        // while, so another thread waits for its end.
-        let _ =
-            std::thread::Builder::new().name("reaper".into()).spawn(move || self.channel.wait_for_end(None));
+        // A guard that is not dead yet would remove its addresses when the channel closes. It can
+        // be stuck in the kernel for a while, so another thread waits for its end.
+        let _ = std::thread::Builder::new()
+            .name("reaper".into())
+            .spawn(move || self.channel.wait_for_end(None));
     }
 
     /// Closes the channel, and waits until the guard has released all VIPs and has ended.
@@ -143,16 +155,22 @@ impl Guard {
         self.channel.finish();
     }
 
-    /// Waits until the guard has removed the addresses that an earlier process left behind. [`receive`](Self::receive) returns
-    /// the other reports that arrive meanwhile.
+    /// Waits until the guard has removed the addresses that an earlier process left behind.
+    /// [`receive`](Self::receive) returns the other reports that arrive meanwhile.
     pub fn await_start(&mut self) -> Result<(), GuardError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let (reports, _) = self.channel.receive_until::<Report>(deadline).map_err(lost)?;
+            let (reports, _) = self
+                .channel
+                .receive_until::<Report>(deadline)
+                .map_err(lost)?;
             self.early.extend(reports);
-            let is_reply = |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
+            let is_reply =
+                |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
             match self.early.extract_if(.., is_reply).next() {
-                Some(Report::Refused { error, hint }) => return Err(GuardError::Refused { error, hint }),
+                Some(Report::Refused { error, hint }) => {
+                    return Err(GuardError::Refused { error, hint });
+                }
                 Some(_started) => return Ok(()),
                 None => {}
             }

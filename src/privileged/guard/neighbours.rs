@@ -16,7 +16,8 @@ use crate::launcher::channel::async_socket;
 use chinthe_core::Mac;
 use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
-/// How many packets are read at once from each socket. The daemon's orders come first, even if packets flood the network.
+/// How many packets are read at once from each socket. The daemon's orders come first, even if
+/// packets flood the network.
 const MAX_READS: usize = 256;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
@@ -36,7 +37,8 @@ pub(super) struct Neighbours {
     own_ipv6: Ipv6Addr,
     /// `None` if the interface has no IPv6 VIP.
     ndp: Option<AsyncFd<PacketSocket>>,
-    /// Receives nothing, but is a member of the multicast groups to which other machines send their probes.
+    /// Receives nothing, but is a member of the multicast groups to which other machines send their
+    /// probes.
     _groups: Option<Socket>,
 }
 
@@ -45,7 +47,8 @@ impl Neighbours {
     pub(super) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
         let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
         let ndp = if vips.iter().any(IpAddr::is_ipv6) {
-            let socket = PacketSocket::open(interface, ETHERTYPE_IPV6, &filter::neighbour_discovery())?;
+            let socket =
+                PacketSocket::open(interface, ETHERTYPE_IPV6, &filter::neighbour_discovery())?;
             Some(async_socket(socket)?)
         } else {
             None
@@ -82,14 +85,18 @@ impl Neighbours {
     pub(super) fn announce(&self, address: IpAddr) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::announcement(address, self.mac), None),
-            IpAddr::V6(address) => self.send_ndp(&ndp::announcement(address, self.mac), ndp::ALL_NODES_MAC),
+            IpAddr::V6(address) => {
+                self.send_ndp(&ndp::announcement(address, self.mac), ndp::ALL_NODES_MAC)
+            }
         }
     }
 
     /// Asks the machine with this address, or only `mac`, for a heartbeat.
     pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
-            IpAddr::V4(address) => self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac),
+            IpAddr::V4(address) => {
+                self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac)
+            }
             IpAddr::V6(address) => {
                 let packet = ndp::solicitation(address, self.own_ipv6, self.mac);
                 self.send_ndp(&packet, mac.unwrap_or(ndp::solicited_node_mac(address)))
@@ -97,8 +104,14 @@ impl Neighbours {
         }
     }
 
-    /// Asks the machine with this address, or only `mac`, with a VIP of the same IP version as the sender.
-    pub(super) fn ask_from(&self, vip: IpAddr, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+    /// Asks the machine with this address, or only `mac`, with a VIP of the same IP version as the
+    /// sender.
+    pub(super) fn ask_from(
+        &self,
+        vip: IpAddr,
+        address: IpAddr,
+        mac: Option<Mac>,
+    ) -> io::Result<()> {
         match (vip, address, mac) {
             (IpAddr::V4(vip), IpAddr::V4(address), _) => {
                 self.send_arp(&arp::request(address, vip, self.mac), mac)
@@ -106,27 +119,36 @@ impl Neighbours {
             (IpAddr::V6(vip), IpAddr::V6(address), Some(mac)) => {
                 self.send_ndp(&ndp::unicast_solicitation(address, vip, self.mac), mac)
             }
-            (IpAddr::V6(vip), IpAddr::V6(address), None) => {
-                self.send_ndp(&ndp::solicitation(address, vip, self.mac), ndp::solicited_node_mac(address))
-            }
+            (IpAddr::V6(vip), IpAddr::V6(address), None) => self.send_ndp(
+                &ndp::solicitation(address, vip, self.mac),
+                ndp::solicited_node_mac(address),
+            ),
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
-    /// Checks whether a machine has an address that this one is about to use: any machine, or only `mac`.
+    /// Checks whether a machine has an address that this one is about to use: any machine, or only
+    /// `mac`.
     pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::probe(address, self.mac), mac),
-            IpAddr::V6(address) => {
-                self.send_ndp(&ndp::probe(address), mac.unwrap_or(ndp::solicited_node_mac(address)))
-            }
+            IpAddr::V6(address) => self.send_ndp(
+                &ndp::probe(address),
+                mac.unwrap_or(ndp::solicited_node_mac(address)),
+            ),
         }
     }
 
     /// Sends the datagram of the [`spread_check`] to the holder of a VIP.
     pub(super) fn send_spread_check(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
-        let ethertype = if vip.is_ipv4() { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
-        self.arp.get_ref().send(ethertype, &spread_check::packet(vip), holder)
+        let ethertype = if vip.is_ipv4() {
+            ETHERTYPE_IPV4
+        } else {
+            ETHERTYPE_IPV6
+        };
+        self.arp
+            .get_ref()
+            .send(ethertype, &spread_check::packet(vip), holder)
     }
 
     /// Reads which machines have or probe which addresses, and whether more packets may wait.
@@ -166,7 +188,9 @@ impl Neighbours {
 
     /// Without `to`, the packet is a broadcast.
     fn send_arp(&self, packet: &[u8], to: Option<Mac>) -> io::Result<()> {
-        self.arp.get_ref().send(ETHERTYPE_ARP, packet, to.unwrap_or(BROADCAST))
+        self.arp
+            .get_ref()
+            .send(ETHERTYPE_ARP, packet, to.unwrap_or(BROADCAST))
     }
 
     fn send_ndp(&self, packet: &[u8], to: Mac) -> io::Result<()> {
@@ -194,14 +218,20 @@ impl PacketSocket {
             socket.attach_filter(filter)?;
         }
         socket.bind(&link_address(interface, ethertype, Mac::default())?)?;
-        Ok(Self { socket, interface, ethertype })
+        Ok(Self {
+            socket,
+            interface,
+            ethertype,
+        })
     }
 
     fn send(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
         let to = link_address(self.interface, ethertype, to)?;
         let sent = match self.socket.send_to(packet, &to) {
             // The first call after the link was down only reports that.
-            Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => self.socket.send_to(packet, &to),
+            Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => {
+                self.socket.send_to(packet, &to)
+            }
             other => other,
         };
         sent.map(drop)
@@ -234,7 +264,8 @@ impl PacketSocket {
     }
 }
 
-/// Joins the multicast groups of all IPv6 addresses, so that switches and this machine let other machines' probes pass.
+/// Joins the multicast groups of all IPv6 addresses, so that switches and this machine let other
+/// machines' probes pass.
 fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
     let socket = Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None).ok()?;
     for vip in vips {
@@ -265,7 +296,8 @@ fn sender_mac(sender: &SocketAddrAny) -> Mac {
 
 #[allow(unsafe_code)]
 fn link_address(interface: u32, ethertype: u16, mac: Mac) -> io::Result<SockAddr> {
-    // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its size.
+    // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its
+    // size.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
             let address = &mut *storage.cast::<libc::sockaddr_ll>();

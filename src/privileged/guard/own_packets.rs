@@ -1,8 +1,10 @@
 //! The firewall rules that keep the host's NAT away from the messages between the nodes.
 //!
-//! A router applies SNAT to all packets from its inner network, and so to its own messages. With another source a message fails its
-//! authentication, and a beacon doesn't keep the fence open. Without conntrack there is no NAT, but a stateful firewall may drop such packets.
-//! So the rules turn conntrack off only for a destination whose messages they have seen changed. That costs one message.
+//! A router applies SNAT to all packets from its inner network, and so to its own messages. With
+//! another source a message fails its authentication, and a beacon doesn't keep the fence open.
+//! Without conntrack there is no NAT, but a stateful firewall may drop such packets. So the rules
+//! turn conntrack off only for a destination whose messages they have seen changed. That costs one
+//! message.
 
 use std::time::Duration;
 
@@ -17,27 +19,62 @@ use chinthe_wire::beacon;
 
 const BEFORE_CONNTRACK: i32 = -310;
 const AFTER_SNAT: i32 = 1000;
-/// How long the sets keep an element after the last message. It is longer than each advertisement interval.
+/// How long the sets keep an element after the last message. It is longer than each advertisement
+/// interval.
 const LIFETIME: Duration = Duration::from_secs(600);
 
 /// Rewrites the table.
 pub(super) fn table(name: &TableName) -> Batch {
-    let mut batch =
-        Batch::rewrite(Family::Inet, name, "keeps the host's NAT away from the messages between the nodes");
-    batch.add_filter_chain("output", OUTPUT, BEFORE_CONNTRACK, "records the sources of the messages");
-    batch.add_filter_chain("postrouting", POSTROUTING, AFTER_SNAT, "finds messages with another source");
+    let mut batch = Batch::rewrite(
+        Family::Inet,
+        name,
+        "keeps the host's NAT away from the messages between the nodes",
+    );
+    batch.add_filter_chain(
+        "output",
+        OUTPUT,
+        BEFORE_CONNTRACK,
+        "records the sources of the messages",
+    );
+    batch.add_filter_chain(
+        "postrouting",
+        POSTROUTING,
+        AFTER_SNAT,
+        "finds messages with another source",
+    );
     for version in Version::ALL {
         let (sources, changed) = (version.named("sources"), version.named("changed"));
-        batch.keep_set(&sources, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.with_port(), None);
-        batch.keep_set(&changed, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
-        let message = version.packet().protocol_is(Transport::Udp.number()).load(Header::Transport, 2, 2, 0);
-        // A forwarded packet has no socket.
+        batch.keep_set(
+            &sources,
+            NFT_SET_TIMEOUT | NFT_SET_EVAL,
+            version.with_port(),
+            None,
+        );
+        batch.keep_set(
+            &changed,
+            NFT_SET_TIMEOUT | NFT_SET_EVAL,
+            version.address,
+            None,
+        );
         let message =
-            message.within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes()).only_to_socket_of_program();
-        let source = version.source(message.clone()).load(Header::Transport, 0, 2, version.next_register());
+            version
+                .packet()
+                .protocol_is(Transport::Udp.number())
+                .load(Header::Transport, 2, 2, 0);
+        // A forwarded packet has no socket.
+        let message = message
+            .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
+            .only_to_socket_of_program();
+        let source =
+            version
+                .source(message.clone())
+                .load(Header::Transport, 0, 2, version.next_register());
         let record_change = |rule| version.destination(rule).renew_in(&changed, LIFETIME);
         batch.add_rule("output", &source.clone().renew_in(&sources, LIFETIME));
-        batch.add_rule("output", &record_change(version.destination(message).in_set(&changed)).untracked());
+        batch.add_rule(
+            "output",
+            &record_change(version.destination(message).in_set(&changed)).untracked(),
+        );
         batch.add_rule("postrouting", &record_change(source.not_in_set(&sources)));
     }
     batch

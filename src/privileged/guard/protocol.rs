@@ -1,6 +1,7 @@
 //! The orders of the daemon. The guard answers with [`Report`](chinthe_core::guard::Report)s.
 //!
-//! Both processes run the same program, so the format has no versions. Orders are carried out one after the other.
+//! Both processes run the same program, so the format has no versions. Orders are carried out one
+//! after the other.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -40,10 +41,13 @@ pub struct GuardConfig {
 }
 
 impl GuardConfig {
-    /// Fails unless the launcher's configuration names all that the guard would add to the kernel. Later orders refer
-    /// only to these VIPs. Former routes and addresses need no check: the guard removes only those of a guard.
+    /// Fails unless the launcher's configuration names all that the guard would add to the kernel.
+    /// Later orders refer only to these VIPs. Former routes and addresses need no check: the guard
+    /// removes only those of a guard.
     pub(super) fn check(&self, scope: &Scope) -> Result<(), String> {
-        if self.timing.interval > SLOWEST.interval || self.timing.hang_timeout > SLOWEST.hang_timeout {
+        if self.timing.interval > SLOWEST.interval
+            || self.timing.hang_timeout > SLOWEST.hang_timeout
+        {
             return Err("no configuration has such long leases".into());
         }
         for vip in &self.vips {
@@ -51,10 +55,16 @@ impl GuardConfig {
             for interface in tunnel.into_iter().chain([vip.interface.as_str()]) {
                 scope.check([Named::Interface(interface.into())])?;
                 scope.check(
-                    vip.addresses.iter().map(|address| Named::VipOnInterface(*address, interface.into())),
+                    vip.addresses
+                        .iter()
+                        .map(|address| Named::VipOnInterface(*address, interface.into())),
                 )?;
             }
-            scope.check(vip.subnets.iter().map(|(address, prefix)| Named::Subnet(*address, *prefix)))?;
+            scope.check(
+                vip.subnets
+                    .iter()
+                    .map(|(address, prefix)| Named::Subnet(*address, *prefix)),
+            )?;
         }
         scope.check(self.routes.iter().map(|(_, route)| Named::Route(*route)))?;
         scope.check(self.shared_ports.iter().copied().map(Named::SharedPort))?;
@@ -71,9 +81,11 @@ pub enum Order {
     SetPeers(IpAddr, Vec<SocketAddr>),
     /// Seals resignations from now on.
     SetSealer(Sealer),
-    /// The MAC addresses of the cluster's nodes. The guard tells them from other machines on the networks.
+    /// The MAC addresses of the cluster's nodes. The guard tells them from other machines on the
+    /// networks.
     SetNodes(BTreeSet<Mac>),
-    /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
+    /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
+    /// services.
     SetForwarding(bool),
     /// How the new connections of a VIP are spread. `None` if only its holder serves it.
     SetShares(VipId, Option<Shares>),
@@ -123,12 +135,21 @@ mod tests {
                     term: u32::MAX,
                 }),
                 is_draining: false,
-                ring: Ring { next: Some(Mac::default()), steps: Ring::MAX_STEPS, is_in_doubt: false },
+                ring: Ring {
+                    next: Some(Mac::default()),
+                    steps: Ring::MAX_STEPS,
+                    is_in_doubt: false,
+                },
                 routed_until: Some(Time::from_nanos(u64::MAX)),
             },
         };
-        let route =
-            Route { to: address, prefix: 128, via: Some(address), metric: Some(u32::MAX), source: address };
+        let route = Route {
+            to: address,
+            prefix: 128,
+            via: Some(address),
+            metric: Some(u32::MAX),
+            source: address,
+        };
         let keyring = Keyring::new(&[7; 32], "c");
         let config = GuardConfig {
             vips: vec![vip; vips],

@@ -1,7 +1,8 @@
 //! A thread that sends requests to the kernel.
 //!
-//! The kernel carries out a request while it is sent. That can take as long as other programs change the same part of the
-//! network configuration, so a thread of its own sends the requests, in the order in which they are made.
+//! The kernel carries out a request while it is sent. That can take as long as other programs
+//! change the same part of the network configuration, so a thread of its own sends the requests, in
+//! the order in which they are made.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,7 +18,8 @@ use crate::netlink::{Reply, open_socket, port, request};
 /// How many requests can wait for the thread.
 const QUEUE: usize = 1024;
 
-/// A thread that sends requests. If it could not start, as on a kernel without a firewall, each request fails with that error.
+/// A thread that sends requests. If it could not start, as on a kernel without a firewall, each
+/// request fails with that error.
 #[derive(Clone)]
 pub(super) struct Requests {
     /// The queue of the thread, and the port of its socket.
@@ -33,27 +35,34 @@ pub(super) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
 impl Requests {
     /// Starts a thread with this name. Without a `protocol` its socket is for addresses and routes.
     pub(super) fn start(name: &str, protocol: Option<Protocol>) -> Self {
-        Self { thread: Self::start_thread(name, protocol).map_err(Arc::new) }
+        Self {
+            thread: Self::start_thread(name, protocol).map_err(Arc::new),
+        }
     }
 
     fn start_thread(name: &str, protocol: Option<Protocol>) -> io::Result<(SyncSender<Job>, u32)> {
         let socket = open_socket(protocol, 0)?;
         let port = port(&socket)?;
         let (queue, jobs) = sync_channel::<Job>(QUEUE);
-        std::thread::Builder::new().name(name.into()).spawn(move || {
-            // A lease that is renewed late ends, and a VIP can't be reached before its fence is open. So this thread is as urgent as
-            // the guard itself.
-            let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
-            for job in jobs {
-                job(&socket);
-            }
-        })?;
+        std::thread::Builder::new()
+            .name(name.into())
+            .spawn(move || {
+                // A lease that is renewed late ends, and a VIP can't be reached before its fence is
+                // open. So this thread is as urgent as the guard itself.
+                let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
+                for job in jobs {
+                    job(&socket);
+                }
+            })?;
         Ok((queue, port))
     }
 
     /// Why the thread could not start.
     pub(super) fn error(&self) -> Option<io::Error> {
-        self.thread.as_ref().err().map(|error| io::Error::new(error.kind(), Arc::clone(error)))
+        self.thread
+            .as_ref()
+            .err()
+            .map(|error| io::Error::new(error.kind(), Arc::clone(error)))
     }
 
     /// The port of the socket. The kernel names it in its events of changes.
@@ -73,7 +82,8 @@ impl Requests {
     ) -> PendingReply<T> {
         let (reply, pending) = oneshot::channel();
         if let Ok((queue, _)) = &self.thread {
-            // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the reply.
+            // This fails if too many requests wait. Then `pending` reports it. Some callers don't
+            // wait for the reply.
             let _ = queue.try_send(Box::new(move |socket| drop(reply.send(job(socket)))));
         } else if let Some(error) = self.error() {
             let _ = reply.send(Err(error));
@@ -89,7 +99,8 @@ impl<T> PendingReply<T> {
 }
 
 impl PendingReply {
-    /// The messages that the request asked for, or the first error. `None` until the kernel has finished.
+    /// The messages that the request asked for, or the first error. `None` until the kernel has
+    /// finished.
     pub(super) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
             Ok(reply) => Some(reply.and_then(Reply::accepted)),

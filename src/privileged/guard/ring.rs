@@ -1,8 +1,9 @@
-//! The rules of the ring: a node passes a packet of a connection that it doesn't have to the next node.
+//! The rules of the ring: a node passes a packet of a connection that it doesn't have to the next
+//! node.
 //!
-//! So connections continue on the old holder after a planned move, and it doesn't matter which of several serving nodes a packet
-//! reaches. The answers leave each node directly. On a node that doesn't hold the VIP it is *draining*: the kernel has the addresses
-//! on the loopback interface.
+//! So connections continue on the old holder after a planned move, and it doesn't matter which of
+//! several serving nodes a packet reaches. The answers leave each node directly. On a node that
+//! doesn't hold the VIP it is *draining*: the kernel has the addresses on the loopback interface.
 //!
 //! ```text
 //!             packets ┌──────┐ unknown ┌──────┐ unknown ┌──────┐
@@ -11,16 +12,19 @@
 //!      └──────────── answers ─────────────┘    to the first node <─┘
 //! ```
 //!
-//! The TTL counts the steps. It is in [`TTL_RANGE`], which no ordinary client's packet has: operating systems begin
-//! with 64, 128 or 255. A stranger can choose any TTL, so it can only shorten a packet's way: each node lowers a
-//! TTL that is above the one of a full circle.
+//! The TTL counts the steps. It is in [`TTL_RANGE`], which no ordinary client's packet has:
+//! operating systems begin with 64, 128 or 255. A stranger can choose any TTL, so it can only
+//! shorten a packet's way: each node lowers a TTL that is above the one of a full circle.
 //!
-//! No other machine may learn that a draining node has an IPv4 address. So the kernel drops its ARP replies for it, and
-//! its own ARP requests name another sender. It drops neighbour advertisements for an IPv6 address, too.
+//! No other machine may learn that a draining node has an IPv4 address. So the kernel drops its ARP
+//! replies for it, and its own ARP requests name another sender. It drops neighbour advertisements
+//! for an IPv6 address, too.
 //!
-//! The rules keep no state about connections: they ask the kernel for the packet's socket. The expression `socket` also finds listeners, so they
-//! use `tproxy`. It looks for the connection first, then for a listener at an address of its choice, and fails unless the socket has
-//! `IP_TRANSPARENT`. The proxy's sockets have that option, and so has the [decoy](decoy_address), a listener that gets no packet:
+//! The rules keep no state about connections: they ask the kernel for the packet's socket. The
+//! expression `socket` also finds listeners, so they use `tproxy`. It looks for the connection
+//! first, then for a listener at an address of its choice, and fails unless the socket has
+//! `IP_TRANSPARENT`. The proxy's sockets have that option, and so has the [decoy](decoy_address), a
+//! listener that gets no packet:
 //!
 //! | the packet belongs to | `tproxy` to an unused port | `tproxy` to the decoy |
 //! |---|---|---|
@@ -28,25 +32,28 @@
 //! | a connection of another program | fails | fails |
 //! | no connection | fails | succeeds |
 //!
-//! Packets for a listener of the proxy are passed on before conntrack. All others wait until after DNAT: Docker's connections, for example,
-//! have no socket here.
+//! Packets for a listener of the proxy are passed on before conntrack. All others wait until after
+//! DNAT: Docker's connections, for example, have no socket here.
 //!
-//! With `forward = "kernel"` the new holder knows all connections except those that began just before the move. The forwarder's rules mark
-//! their packets, and the old holder forwards these until the connection is replicated.
+//! With `forward = "kernel"` the new holder knows all connections except those that began just
+//! before the move. The forwarder's rules mark their packets, and the old holder forwards these
+//! until the connection is replicated.
 //!
-//! Packets and copies still arrive for a moment after the addresses are gone. A node with `ip_forward = 1` would send them back to the
-//! network, and an ICMP error or redirect to the client. So the rules stay a little longer, and drop these packets.
+//! Packets and copies still arrive for a moment after the addresses are gone. A node with
+//! `ip_forward = 1` would send them back to the network, and an ICMP error or redirect to the
+//! client. So the rules stay a little longer, and drop these packets.
 //!
-//! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack, so a firewall can drop them. The rules record whether
-//! copies are made, and whether any leave.
+//! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack,
+//! so a firewall can drop them. The rules record whether copies are made, and whether any leave.
 //!
-//! A node in the ring would answer its own path checks, so the rules send these out. The kernel would refuse the
-//! replies, because their source is one of its own addresses. They get in as copies through the loopback interface,
-//! which firewalls admit. So the rules copy only packets with the addresses and ports of a running check, as a
-//! stateful firewall would. Those are in the set `checks`, which only packets of this host can fill.
+//! A node in the ring would answer its own path checks, so the rules send these out. The kernel
+//! would refuse the replies, because their source is one of its own addresses. They get in as
+//! copies through the loopback interface, which firewalls admit. So the rules copy only packets
+//! with the addresses and ports of a running check, as a stateful firewall would. Those are in the
+//! set `checks`, which only packets of this host can fill.
 //!
-//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
-//! elements expire after some seconds.
+//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has
+//! the same rules. If the guard dies, their elements expire after some seconds.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -60,8 +67,8 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME, TYPE_IPV4,
-    TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
+    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
+    TYPE_IPV4, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, octets, request};
@@ -91,19 +98,26 @@ const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 
 /// The TTL of a packet that has made a full circle. With each step that is left it is one more.
 const LAST_TTL: u8 = 136;
-/// The lowest and the highest TTL in the ring. It begins below [`LAST_TTL`]: while the route to the next node changes, a copy can
-/// take the default route, and routers subtract from it, too. If it then looked like a client's packet, it would circle forever.
+/// The lowest and the highest TTL in the ring. It begins below [`LAST_TTL`]: while the route to the
+/// next node changes, a copy can take the default route, and routers subtract from it, too. If it
+/// then looked like a client's packet, it would circle forever.
 pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
-/// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none but the decoy.
+/// The kernel's search for a connection also tries a listener. It gets this TCP port for that,
+/// where it finds none but the decoy.
 const UNUSED_PORT: u16 = 7780;
 /// How long the replies to a path check's packet are admitted. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 
-/// The address of the decoy for an IP version. No machine has it. The launcher opens the decoy, so that it outlasts guards and daemons.
+/// The address of the decoy for an IP version. No machine has it. The launcher opens the decoy, so
+/// that it outlasts guards and daemons.
 pub(crate) fn decoy_address(version: Version) -> SocketAddr {
-    (spread_check::foreign_address(version.any_address()), UNUSED_PORT).into()
+    (
+        spread_check::foreign_address(version.any_address()),
+        UNUSED_PORT,
+    )
+        .into()
 }
 
 /// The TTL of a packet on the first node of a ring.
@@ -138,7 +152,11 @@ impl Moves {
     /// An example with all kinds of rules, which matches no packet.
     fn example() -> Self {
         let nowhere = Ipv4Addr::UNSPECIFIED;
-        let ring = Ring { next: Some(Mac::default()), steps: 2, is_in_doubt: true };
+        let ring = Ring {
+            next: Some(Mac::default()),
+            steps: 2,
+            is_in_doubt: true,
+        };
         let addresses = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
         Self {
             draining: vec![(nowhere, nowhere)],
@@ -155,7 +173,9 @@ impl Moves {
     }
 
     fn addresses_in(&self, family: Family) -> impl Iterator<Item = &MovedAddress> {
-        self.addresses.iter().filter(move |moved| moved.vip.is_ipv6() == (family == Family::Ipv6))
+        self.addresses
+            .iter()
+            .filter(move |moved| moved.vip.is_ipv6() == (family == Family::Ipv6))
     }
 
     fn has_table(&self, family: Family) -> bool {
@@ -166,42 +186,68 @@ impl Moves {
         }
     }
 
-    /// Whether the moves need the table of this family. A kernel without a family also refuses the removal of its table, and the
-    /// [`example`](Self::example) has to pass on a kernel without IPv6.
+    /// Whether the moves need the table of this family. A kernel without a family also refuses the
+    /// removal of its table, and the [`example`](Self::example) has to pass on a kernel without
+    /// IPv6.
     fn needs_table(&self, family: Family) -> bool {
         if family == Family::Ipv6 {
-            self.addresses_in(family).any(|moved| !moved.vip.is_unspecified())
+            self.addresses_in(family)
+                .any(|moved| !moved.vip.is_unspecified())
         } else {
             self.has_table(family)
         }
     }
 
-    /// The addresses with a next node, by that node and the number of steps. The rules depend on nothing else; the rest is in sets.
+    /// The addresses with a next node, by that node and the number of steps. The rules depend on
+    /// nothing else; the rest is in sets.
     fn rings(&self, family: Family) -> Rings {
         let mut rings = Rings::new();
         for moved in self.addresses_in(family) {
             if let Some(next) = moved.ring.next {
-                rings.entry((next, moved.ring.steps)).or_default().push((moved.vip, moved.interface));
+                rings
+                    .entry((next, moved.ring.steps))
+                    .or_default()
+                    .push((moved.vip, moved.interface));
             }
         }
         rings
     }
 
-    /// Writes the table of a family, or removes it if it is not needed. If the kernel has the same rules from `installed`, only the
-    /// sets are written: on a busy node the doubt changes often, and that must not make it busier.
-    fn table(&self, name: &TableName, family: Family, installed: Option<&Self>, lifetime: Duration) -> Batch {
+    /// Writes the table of a family, or removes it if it is not needed. If the kernel has the same
+    /// rules from `installed`, only the sets are written: on a busy node the doubt changes often,
+    /// and that must not make it busier.
+    fn table(
+        &self,
+        name: &TableName,
+        family: Family,
+        installed: Option<&Self>,
+        lifetime: Duration,
+    ) -> Batch {
         if !self.has_table(family) {
             return Batch::removal(family, name);
         }
         if family == Family::Arp {
             return arp_table(name, &self.draining, lifetime);
         }
-        let (version, rings) = (Version::ALL[usize::from(family == Family::Ipv6)], self.rings(family));
-        let has_rules = installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
+        let (version, rings) = (
+            Version::ALL[usize::from(family == Family::Ipv6)],
+            self.rings(family),
+        );
+        let has_rules =
+            installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
-        let mut batch =
-            if has_rules { Batch::new(family, name) } else { Batch::rewrite(family, name, comment) };
-        add_sets(&mut batch, version, &self.addresses_in(family).collect::<Vec<_>>(), &rings, lifetime);
+        let mut batch = if has_rules {
+            Batch::new(family, name)
+        } else {
+            Batch::rewrite(family, name, comment)
+        };
+        add_sets(
+            &mut batch,
+            version,
+            &self.addresses_in(family).collect::<Vec<_>>(),
+            &rings,
+            lifetime,
+        );
         if !has_rules {
             add_copying(&mut batch, version, &rings, lifetime);
             add_path_checks(&mut batch, version);
@@ -231,7 +277,8 @@ pub(super) struct MoveRules {
     renewals: Vec<PendingReply>,
     /// The requests for the sets `copied` and `sent` that were not read yet.
     dumps: Vec<(Family, [PendingReply; 2])>,
-    /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a sent copy.
+    /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a
+    /// sent copy.
     misses: [u32; 2],
     /// The latest result of [`check_copies`](Self::check_copies).
     are_dropped: bool,
@@ -241,7 +288,11 @@ pub(super) struct MoveRules {
 
 impl MoveRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(super) fn open(table: TableName, lifetime: Duration, spare_owner: Option<Arc<OwnedFd>>) -> Self {
+    pub(super) fn open(
+        table: TableName,
+        lifetime: Duration,
+        spare_owner: Option<Arc<OwnedFd>>,
+    ) -> Self {
         let requests = Requests::start("moves", Some(NETFILTER));
         Self {
             table,
@@ -262,15 +313,22 @@ impl MoveRules {
         self.requests.port()
     }
 
-    /// Checks whether the kernel has all that the rules need. Runs at the start, because loading modules would delay a takeover.
-    /// The rules for `moves` are in force meanwhile and afterwards.
+    /// Checks whether the kernel has all that the rules need. Runs at the start, because loading
+    /// modules would delay a takeover. The rules for `moves` are in force meanwhile and afterwards.
     pub(super) async fn try_out(&mut self, moves: Moves) -> io::Result<()> {
         let mut example = Moves::example();
         example.addresses.extend(&moves.addresses);
         example.draining.extend(&moves.draining);
         let result = self.replace(example).await;
         self.is_supported = result.is_ok();
-        result.and(self.replace(if self.is_supported { moves } else { Moves::default() }).await)
+        result.and(
+            self.replace(if self.is_supported {
+                moves
+            } else {
+                Moves::default()
+            })
+            .await,
+        )
     }
 
     pub(super) fn is_supported(&self) -> bool {
@@ -289,9 +347,12 @@ impl MoveRules {
             && reply.wait().await.and_then(Reply::accepted).is_err()
         {
             for family in FAMILIES {
-                let replacement = self
-                    .requests
-                    .send(moves.table(&self.table, family, None, self.lifetime).after_removal().encode());
+                let replacement = self.requests.send(
+                    moves
+                        .table(&self.table, family, None, self.lifetime)
+                        .after_removal()
+                        .encode(),
+                );
                 if moves.needs_table(family) {
                     replacement.wait().await?.accepted()?;
                 }
@@ -305,7 +366,10 @@ impl MoveRules {
     pub(super) fn renew(&mut self, moves: Moves) {
         for family in [Family::Ipv4, Family::Ipv6] {
             // The renewal empties both sets.
-            if moves.addresses_in(family).any(|moved| moved.ring.next.is_some()) {
+            if moves
+                .addresses_in(family)
+                .any(|moved| moved.ring.next.is_some())
+            {
                 let dump = |set| self.requests.send(dump_elements(family, &self.table, set));
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
             } else {
@@ -320,13 +384,18 @@ impl MoveRules {
     /// Whether the kernel has refused a renewal since the last call.
     pub(super) fn has_refused_renewal(&mut self) -> bool {
         let mut is_refused = false;
-        self.renewals
-            .retain_mut(|renewal| renewal.take().map(|reply| is_refused |= reply.is_err()).is_none());
+        self.renewals.retain_mut(|renewal| {
+            renewal
+                .take()
+                .map(|reply| is_refused |= reply.is_err())
+                .is_none()
+        });
         is_refused
     }
 
-    /// What the renewals since the last call have found. True: the host's firewall drops the copies for the next node. False: it did
-    /// so before, but they leave again, or no VIP has a next node any more. `None`: nothing new.
+    /// What the renewals since the last call have found. True: the host's firewall drops the copies
+    /// for the next node. False: it did so before, but they leave again, or no VIP has a next node
+    /// any more. `None`: nothing new.
     pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
@@ -344,9 +413,15 @@ impl MoveRules {
             false
         });
         // One miss can be a copy that was on its way while the sets were emptied.
-        let has_missed = self.misses.into_iter().zip(before).any(|(misses, before)| misses > before.max(1));
-        let were_dropped =
-            std::mem::replace(&mut self.are_dropped, self.misses.iter().any(|misses| *misses > 1));
+        let has_missed = self
+            .misses
+            .into_iter()
+            .zip(before)
+            .any(|(misses, before)| misses > before.max(1));
+        let were_dropped = std::mem::replace(
+            &mut self.are_dropped,
+            self.misses.iter().any(|misses| *misses > 1),
+        );
         (has_missed || were_dropped && !self.are_dropped).then_some(self.are_dropped)
     }
 
@@ -358,33 +433,44 @@ impl MoveRules {
     /// Waits until the kernel has carried out all requests.
     pub(super) async fn finish(&self) {
         // The requests are carried out in their order, and this one changes nothing.
-        let _ = self.requests.send(dump_elements(Family::Arp, &self.table, "draining")).wait().await;
+        let _ = self
+            .requests
+            .send(dump_elements(Family::Arp, &self.table, "draining"))
+            .wait()
+            .await;
     }
 
     /// Removes the tables of the forwarder. Does not wait for the kernel.
     pub(super) fn remove_forwarding(&self) {
         for table in [&self.table, &self.table.spare()] {
-            self.requests.send(Batch::removal(Family::Inet, table).encode());
+            self.requests
+                .send(Batch::removal(Family::Inet, table).encode());
         }
     }
 
-    /// Rewrites the tables that are needed, and removes the others. Returns the answer that matters, if there is one.
+    /// Rewrites the tables that are needed, and removes the others. Returns the answer that
+    /// matters, if there is one.
     fn send(&self, moves: &Moves) -> Option<PendingReply> {
         let installed = self.installed.as_ref();
-        let changed = FAMILIES
-            .into_iter()
-            .filter(|family| moves.has_table(*family) || installed.is_none_or(|old| old.has_table(*family)));
+        let changed = FAMILIES.into_iter().filter(|family| {
+            moves.has_table(*family) || installed.is_none_or(|old| old.has_table(*family))
+        });
         // The kernel may lack the other families, so each of them gets a request of its own.
         let (needed, others): (Vec<Family>, Vec<Family>) = changed.partition(|family| {
             moves.needs_table(*family) || installed.is_some_and(|old| old.needs_table(*family))
         });
         let send = |table: &TableName, families: &[Family]| {
-            let tables: Vec<Batch> =
-                families.iter().map(|family| moves.table(table, *family, installed, self.lifetime)).collect();
+            let tables: Vec<Batch> = families
+                .iter()
+                .map(|family| moves.table(table, *family, installed, self.lifetime))
+                .collect();
             (!tables.is_empty()).then(|| {
-                let (owner, bytes) =
-                    (self.spare_owner.clone().filter(|_| table.is_spare()), encode_together(&tables));
-                self.requests.run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
+                let (owner, bytes) = (
+                    self.spare_owner.clone().filter(|_| table.is_spare()),
+                    encode_together(&tables),
+                );
+                self.requests
+                    .run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
             })
         };
         let reply = send(&self.table, &needed);
@@ -401,17 +487,33 @@ impl MoveRules {
 
 /// The table that keeps other machines from learning that this one has a VIP.
 fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Duration) -> Batch {
-    let mut batch = Batch::rewrite(Family::Arp, table, "hides a VIP that this node has without holding it");
+    let mut batch = Batch::rewrite(
+        Family::Arp,
+        table,
+        "hides a VIP that this node has without holding it",
+    );
     let address = (TYPE_IPV4, 4);
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
     batch.add_expiring_set("draining", address, None, vips, lifetime);
-    let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
+    let senders = draining
+        .iter()
+        .map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
     batch.add_expiring_set("senders", address, Some(address), senders, lifetime);
-    batch.add_filter_chain("output", ARP_OUTPUT, 0, "no ARP reply for the VIP, and no request from it");
+    batch.add_filter_chain(
+        "output",
+        ARP_OUTPUT,
+        0,
+        "no ARP reply for the VIP, and no request from it",
+    );
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
-    batch.add_rule("output", &sender(Rule::new()).look_up("senders").store(Header::Network, ARP_SENDER, 4));
+    batch.add_rule(
+        "output",
+        &sender(Rule::new())
+            .look_up("senders")
+            .store(Header::Network, ARP_SENDER, 4),
+    );
     batch
 }
 
@@ -422,12 +524,15 @@ fn to(version: Version, set: &str) -> Rule {
 
 /// Continues `rule` for a packet of another machine.
 fn from_network(rule: Rule) -> Rule {
-    rule.load_meta(Meta::InputInterface, 0).differs_from(&interface_name("lo"))
+    rule.load_meta(Meta::InputInterface, 0)
+        .differs_from(&interface_name("lo"))
 }
 
 /// Loads the packet's destination and input interface, as in the set `places`.
 fn place(version: Version, rule: Rule) -> Rule {
-    version.destination(rule).load_meta(Meta::InputInterface, version.next_register())
+    version
+        .destination(rule)
+        .load_meta(Meta::InputInterface, version.next_register())
 }
 
 /// Continues `rule` for a packet that is on its way round the ring.
@@ -437,42 +542,101 @@ fn has_steps_left(version: Version, rule: Rule) -> Rule {
 
 /// Adds the chains that decide which packets are passed on.
 fn add_decisions(batch: &mut Batch, version: Version) {
-    let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]).because("after a full circle");
+    let is_back = |rule| {
+        version
+            .ttl(rule)
+            .within(&TTL_RANGE.0, &[LAST_TTL])
+            .because("after a full circle")
+    };
     let (copy, pass_on) = (Rule::new().jump("copy"), Rule::new().jump("pass_on"));
     let connection = Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
-    let keep = connection.jump("keep").because("tproxy only looks for a connection of the proxy");
+    let keep = connection
+        .jump("keep")
+        .because("tproxy only looks for a connection of the proxy");
 
-    batch
-        .add_chain("pass_on", "copy to the next node and drop; without a next node, a client's packet stays");
-    batch.add_rules("pass_on", &[copy.clone(), has_steps_left(version, Rule::new()).drop()]);
-
-    batch.add_chain("keep", "all but TIME_WAIT: the client may use that port again on another node");
-    batch.add_rule("keep", &Rule::new().only_to_full_socket().accept().because("an established connection"));
-    batch.add_rule(
-        "keep",
-        &Rule::new().only_to_socket_of_program().accept().because("a half-open connection"),
+    batch.add_chain(
+        "pass_on",
+        "copy to the next node and drop; without a next node, a client's packet stays",
+    );
+    batch.add_rules(
+        "pass_on",
+        &[copy.clone(), has_steps_left(version, Rule::new()).drop()],
     );
 
-    batch.add_chain("classify", "pass on the packets of proxied connections that this node doesn't have");
-    let doubted = is_back(to(version, "doubted")).drop().because("the ring has just changed: no reset yet");
-    let listener =
-        Rule::new().only_to_transparent_socket().jump("pass_on").because("a listener of the proxy");
-    batch.add_rules("classify", &[keep.clone(), doubted, is_back(Rule::new()).accept(), listener]);
+    batch.add_chain(
+        "keep",
+        "all but TIME_WAIT: the client may use that port again on another node",
+    );
+    batch.add_rule(
+        "keep",
+        &Rule::new()
+            .only_to_full_socket()
+            .accept()
+            .because("an established connection"),
+    );
+    batch.add_rule(
+        "keep",
+        &Rule::new()
+            .only_to_socket_of_program()
+            .accept()
+            .because("a half-open connection"),
+    );
 
-    batch.add_chain("share", "a packet that may be for any node stays, and the next one gets a copy");
-    let done = version.set_ttl(Rule::new(), LAST_TTL).accept().because("no second copy by the spare table");
+    batch.add_chain(
+        "classify",
+        "pass on the packets of proxied connections that this node doesn't have",
+    );
+    let doubted = is_back(to(version, "doubted"))
+        .drop()
+        .because("the ring has just changed: no reset yet");
+    let listener = Rule::new()
+        .only_to_transparent_socket()
+        .jump("pass_on")
+        .because("a listener of the proxy");
+    batch.add_rules(
+        "classify",
+        &[
+            keep.clone(),
+            doubted,
+            is_back(Rule::new()).accept(),
+            listener,
+        ],
+    );
+
+    batch.add_chain(
+        "share",
+        "a packet that may be for any node stays, and the next one gets a copy",
+    );
+    let done = version
+        .set_ttl(Rule::new(), LAST_TTL)
+        .accept()
+        .because("no second copy by the spare table");
     batch.add_rules("share", &[is_back(Rule::new()).accept(), copy, done]);
 
-    batch.add_chain("unknown", "TCP repeats a packet that no node has a conntrack entry for");
+    batch.add_chain(
+        "unknown",
+        "TCP repeats a packet that no node has a conntrack entry for",
+    );
     batch.add_rules("unknown", &[is_back(Rule::new()).drop(), pass_on.clone()]);
 
-    batch.add_chain("unclaimed", "pass on the packets of connections that no program on this node has");
+    batch.add_chain(
+        "unclaimed",
+        "pass on the packets of connections that no program on this node has",
+    );
     let to_decoy = Rule::new().only_tcp().deliver_to(decoy_address(version));
     let rules = [
         keep,
-        to_decoy.jump("pass_on").because("tproxy finds this listener only if there is no connection"),
-        Rule::new().only_to_full_socket().accept().because("an established connection"),
-        Rule::new().only_to_socket().jump("share").because("half-open or in TIME_WAIT, which look alike"),
+        to_decoy
+            .jump("pass_on")
+            .because("tproxy finds this listener only if there is no connection"),
+        Rule::new()
+            .only_to_full_socket()
+            .accept()
+            .because("an established connection"),
+        Rule::new()
+            .only_to_socket()
+            .jump("share")
+            .because("half-open or in TIME_WAIT, which look alike"),
         pass_on,
     ];
     batch.add_rules("unclaimed", &rules);
@@ -483,10 +647,10 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let (in_ring, loopback) = (to(version, "passed_on"), interface_name("lo"));
     let own_check = version.ttl(in_ring.clone().meta_is(Meta::InputInterface, &loopback));
     let own_check = own_check.within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
-    let too_big =
-        (0..).zip(version.too_big).fold(in_ring.clone().protocol_is(version.icmp), |rule, (at, byte)| {
-            rule.bytes_are(Header::Transport, at, &[*byte])
-        });
+    let too_big = (0..).zip(version.too_big).fold(
+        in_ring.clone().protocol_is(version.icmp),
+        |rule, (at, byte)| rule.bytes_are(Header::Transport, at, &[*byte]),
+    );
     batch.add_filter_chain(
         "prerouting",
         PREROUTING,
@@ -498,43 +662,96 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
         from_network(in_ring.clone().only_syn()).jump("returned_check"),
         from_network(in_ring.clone().protocol_is(Transport::Udp.number())).jump("returned_check"),
-        to(version, "moved").only_after_syn().jump("classify").because("a new connection stays on this node"),
-        too_big.jump("share").because("'packet too big' can reach any node"),
+        to(version, "moved")
+            .only_after_syn()
+            .jump("classify")
+            .because("a new connection stays on this node"),
+        too_big
+            .jump("share")
+            .because("'packet too big' can reach any node"),
     ];
     batch.add_rules("prerouting", &rules);
 
-    batch.add_filter_chain("forwarded", PREROUTING, AFTER_CONNTRACK, "connections of forward = kernel");
+    batch.add_filter_chain(
+        "forwarded",
+        PREROUTING,
+        AFTER_CONNTRACK,
+        "connections of forward = kernel",
+    );
     let unknown = to(version, "moved").only_if_unknown().jump("unknown");
-    batch.add_rule("forwarded", &unknown.because("the table inet chinthe has set the mark"));
+    batch.add_rule(
+        "forwarded",
+        &unknown.because("the table inet chinthe has set the mark"),
+    );
 
-    // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node may be their router.
+    // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node
+    // may be their router.
     let on_its_interface = place(version, Rule::new()).in_set("places");
-    let from_client = version.ttl(in_ring.clone()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
-    batch.add_filter_chain("late", PREROUTING, AFTER_DNAT, "after DNAT: packets that no service has taken");
+    let from_client = version
+        .ttl(in_ring.clone())
+        .outside(&TTL_RANGE.0, &TTL_RANGE.1);
+    batch.add_filter_chain(
+        "late",
+        PREROUTING,
+        AFTER_DNAT,
+        "after DNAT: packets that no service has taken",
+    );
     let rules = [
-        has_steps_left(version, on_its_interface.clone()).only_after_syn().jump("unclaimed"),
+        has_steps_left(version, on_its_interface.clone())
+            .only_after_syn()
+            .jump("unclaimed"),
         on_its_interface
             .only_to_another_host()
             .drop()
             .because("the VIP has just left: no ICMP error or redirect"),
-        from_client.only_after_syn().only_to_this_host().jump("unclaimed"),
+        from_client
+            .only_after_syn()
+            .only_to_this_host()
+            .jump("unclaimed"),
     ];
     batch.add_rules("late", &rules);
 
-    batch.add_filter_chain("postrouting", POSTROUTING, AFTER_FIREWALL, "after the host's firewall");
+    batch.add_filter_chain(
+        "postrouting",
+        POSTROUTING,
+        AFTER_FIREWALL,
+        "after the host's firewall",
+    );
     let sent = version
         .destination(version.ttl(in_ring).within(&TTL_RANGE.0, &TTL_RANGE.1))
         .renew_in("sent", lifetime);
-    batch.add_rule("postrouting", &sent.because("shows that the firewall lets the copies out"));
-    let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.icmp);
+    batch.add_rule(
+        "postrouting",
+        &sent.because("shows that the firewall lets the copies out"),
+    );
+    let from_hidden = version
+        .source(Rule::new())
+        .in_set("hidden")
+        .protocol_is(version.icmp);
     let echo_reply = version
-        .source(from_hidden.clone().bytes_are(Header::Transport, 0, &[version.echo_reply]))
+        .source(
+            from_hidden
+                .clone()
+                .bytes_are(Header::Transport, 0, &[version.echo_reply]),
+        )
         .in_set("on_link");
-    let to_network = echo_reply.load_meta(Meta::OutputInterface, 0).differs_from(&loopback);
-    batch.add_rule("postrouting", &to_network.drop().because("other nodes would take this one for a holder"));
+    let to_network = echo_reply
+        .load_meta(Meta::OutputInterface, 0)
+        .differs_from(&loopback);
+    batch.add_rule(
+        "postrouting",
+        &to_network
+            .drop()
+            .because("other nodes would take this one for a holder"),
+    );
     if !version.is_ipv4() {
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
-        batch.add_rule("postrouting", &advertisement.drop().because("only the holder answers for the VIP"));
+        batch.add_rule(
+            "postrouting",
+            &advertisement
+                .drop()
+                .because("only the holder answers for the VIP"),
+        );
     }
 }
 
@@ -544,12 +761,21 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     let key = ((kind << 12 | kind) << 6 | TYPE_PROTOCOL, 2 * length + 4);
     batch.keep_set("checks", NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None);
     let (source, destination) = ((version.source_offset, 0), (version.destination_offset, 2));
-    // Loads the address and the port of the check's socket, then those of the service, then the protocol.
+    // Loads the address and the port of the check's socket, then those of the service, then the
+    // protocol.
     let load_key = |rule: Rule, ends: [(u32, u32); 2]| {
-        let rule = ends.into_iter().zip([0, length / 4]).fold(rule, |rule, ((address, port), register)| {
-            let rule = rule.load(Header::Network, address, version.address.1, register);
-            rule.load(Header::Transport, port, 2, register + version.next_register())
-        });
+        let rule = ends.into_iter().zip([0, length / 4]).fold(
+            rule,
+            |rule, ((address, port), register)| {
+                let rule = rule.load(Header::Network, address, version.address.1, register);
+                rule.load(
+                    Header::Transport,
+                    port,
+                    2,
+                    register + version.next_register(),
+                )
+            },
+        );
         rule.load_meta(Meta::IpProtocol, length / 2)
     };
     let deliver = |rule: Rule, ends| {
@@ -559,7 +785,10 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
 
     let with_ttl = |ttl| version.ttl(Rule::new()).within(&[ttl], &[ttl]);
     let far_away = octets(spread_check::foreign_address(version.any_address()));
-    batch.add_chain("own_check", "this node's path check has to leave, although the VIP is a local address");
+    batch.add_chain(
+        "own_check",
+        "this node's path check has to leave, although the VIP is a local address",
+    );
     let rules = [
         load_key(Rule::new(), [source, destination]).renew_in("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
@@ -571,20 +800,32 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     ];
     batch.add_rules("own_check", &rules);
 
-    batch.add_chain("check_reply", "a reply to a running check has a local source, so it enters through lo");
+    batch.add_chain(
+        "check_reply",
+        "a reply to a running check has a local source, so it enters through lo",
+    );
     batch.add_rule("check_reply", &deliver(Rule::new(), [destination, source]));
 
-    // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone opens no
-    // connection, and the proxy itself answers this datagram. With a higher TTL the copy would leave again.
-    let returned = version.ttl(Rule::new()).outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
+    // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone
+    // opens no connection, and the proxy itself answers this datagram. With a higher TTL the copy
+    // would leave again.
+    let returned = version
+        .ttl(Rule::new())
+        .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
     let datagram = returned.clone().protocol_is(Transport::Udp.number());
     let datagram = datagram.bytes_are(Header::Transport, 4, &udp_length.to_be_bytes());
     // A rule compares at most 16 bytes at once.
-    let parts = (UDP_HEADER..).step_by(16).zip(path_check::QUESTION.chunks(16));
-    let datagram =
-        parts.fold(datagram, |rule, (offset, part)| rule.bytes_are(Header::Transport, offset, part));
-    batch.add_chain("returned_check", "the router has sent a running check back to this node");
+    let parts = (UDP_HEADER..)
+        .step_by(16)
+        .zip(path_check::QUESTION.chunks(16));
+    let datagram = parts.fold(datagram, |rule, (offset, part)| {
+        rule.bytes_are(Header::Transport, offset, part)
+    });
+    batch.add_chain(
+        "returned_check",
+        "the router has sent a running check back to this node",
+    );
     for check in [returned.only_syn(), datagram] {
         batch.add_rule("returned_check", &deliver(check, [source, destination]));
     }
@@ -598,51 +839,97 @@ fn add_sets(
     lifetime: Duration,
 ) {
     let mut add = |name, has: fn(&MovedAddress) -> bool| {
-        let vips = version.elements(addresses.iter().filter(|moved| has(moved)).map(|moved| moved.vip));
+        let vips = version.elements(
+            addresses
+                .iter()
+                .filter(|moved| has(moved))
+                .map(|moved| moved.vip),
+        );
         batch.add_expiring_set(name, version.address, None, vips, lifetime);
     };
     add("moved", |_| true);
     add("passed_on", |moved| moved.ring.next.is_some());
     add("doubted", |moved| moved.ring.is_in_doubt);
     add("hidden", |moved| moved.is_hidden);
-    add("on_link", |moved| moved.interface_name != interface_name(TUNNEL));
+    add("on_link", |moved| {
+        moved.interface_name != interface_name(TUNNEL)
+    });
     let (kind, length) = version.address;
-    let places =
-        addresses.iter().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
-    batch.add_expiring_set("places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places, lifetime);
+    let places = addresses
+        .iter()
+        .map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
+    batch.add_expiring_set(
+        "places",
+        (kind << 6 | TYPE_INTERFACE_NAME, length + 16),
+        None,
+        places,
+        lifetime,
+    );
     for set in ["sent", "copied"] {
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
         let vips = version.elements(addresses.iter().map(|(vip, _)| *vip));
-        batch.add_expiring_set(&format!("ring{number}"), version.address, None, vips, lifetime);
+        batch.add_expiring_set(
+            &format!("ring{number}"),
+            version.address,
+            None,
+            vips,
+            lifetime,
+        );
     }
 }
 
-/// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its TTL.
+/// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts
+/// one from its TTL.
 fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
-    batch.add_chain("copy", "send a copy to the next node of the ring; the TTL counts the steps");
-    let broadcast = Rule::new().load_meta(Meta::PacketType, 0).differs_from(&[libc::PACKET_HOST]);
-    batch.add_rule("copy", &broadcast.drop().because("each node would start a circle"));
+    batch.add_chain(
+        "copy",
+        "send a copy to the next node of the ring; the TTL counts the steps",
+    );
+    let broadcast = Rule::new()
+        .load_meta(Meta::PacketType, 0)
+        .differs_from(&[libc::PACKET_HOST]);
+    batch.add_rule(
+        "copy",
+        &broadcast.drop().because("each node would start a circle"),
+    );
     // The next node gets the copy on the VIP's interface, where its firewall may admit more.
-    let forged =
-        place(version, from_network(to(version, "on_link"))).not_in_set("places").only_without_reverse_path();
-    batch.add_rule("copy", &forged.drop().because("a forged source from another network"));
+    let forged = place(version, from_network(to(version, "on_link")))
+        .not_in_set("places")
+        .only_without_reverse_path();
+    batch.add_rule(
+        "copy",
+        &forged
+            .drop()
+            .because("a forged source from another network"),
+    );
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
         let name = format!("ring{number}");
         let to_vip = || to(version, &name);
-        let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &[first_ttl(steps)]);
+        let from_client = version
+            .ttl(to_vip())
+            .outside(&TTL_RANGE.0, &[first_ttl(steps)]);
         batch.add_rule(
             "copy",
-            &version.set_ttl(from_client, first_ttl(steps)).because("one full circle at most"),
+            &version
+                .set_ttl(from_client, first_ttl(steps))
+                .because("one full circle at most"),
         );
 
         let interfaces = batch.add_interface_map(version, addresses.iter().copied());
         let interface = version.next_register();
         let counted = version.destination(to_vip()).renew_in("copied", lifetime);
         let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
-        let hop = hop.load(Header::Network, version.destination_offset, version.address.1, interface);
-        let copy = hop.look_up_in(interfaces, interface).dup_to_neighbour(interface);
+        let hop = hop.load(
+            Header::Network,
+            version.destination_offset,
+            version.address.1,
+            interface,
+        );
+        let copy = hop
+            .look_up_in(interfaces, interface)
+            .dup_to_neighbour(interface);
         batch.add_rule(
             "copy",
             &copy.because("the address stands for the next node's MAC address: see ip neighbour"),
@@ -650,14 +937,30 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
     }
 }
 
-/// An address of the IP version of `vip` that stands for a machine. The rules need one, and the machine may have none on the VIP's
-/// network. It is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and never appears in a packet.
+/// An address of the IP version of `vip` that stands for a machine. The rules need one, and the
+/// machine may have none on the VIP's network. It is reserved (RFC 1112 section 4) or link-local
+/// (RFC 4291 appendix A), and never appears in a packet.
 pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
     match vip {
         IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),
-        IpAddr::V6(_) => {
-            [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]]
-                .into()
-        }
+        IpAddr::V6(_) => [
+            0xfe,
+            0x80,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            mac[0] ^ 2,
+            mac[1],
+            mac[2],
+            0xff,
+            0xfe,
+            mac[3],
+            mac[4],
+            mac[5],
+        ]
+        .into(),
     }
 }

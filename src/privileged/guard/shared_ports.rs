@@ -1,7 +1,9 @@
-//! The firewall rules for [`SharedPort`]s: they give the proxy the clients of a VIP's port that another program has at all addresses.
+//! The firewall rules for [`SharedPort`]s: they give the proxy the clients of a VIP's port that
+//! another program has at all addresses.
 //!
-//! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
-//! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
+//! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the
+//! ring all see the VIP and its port. Without the proxy's listener the rules have no effect, so
+//! those of a killed guard do no harm.
 
 use crate::netlink::nf_tables::{Batch, Family, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::Header;
@@ -24,17 +26,25 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         PRIORITY,
         "give the VIP's clients to the proxy's listener",
     );
-    batch.add_filter_chain("output", OUTPUT, PRIORITY, "the proxy's UDP replies get the VIP's port");
+    batch.add_filter_chain(
+        "output",
+        OUTPUT,
+        PRIORITY,
+        "the proxy's UDP replies get the VIP's port",
+    );
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
         let version = Version::of(vip.ip());
         let with_vip_at = |offset| {
-            let rule = version.packet().bytes_are(Header::Network, offset, &octets(vip.ip()));
+            let rule = version
+                .packet()
+                .bytes_are(Header::Network, offset, &octets(vip.ip()));
             rule.protocol_is(port.transport.number())
         };
         // A node without the VIP may be a router on the way to its holder.
-        let to_vip =
-            with_vip_at(version.destination_offset).destination_port_is(vip.port()).only_to_this_host();
+        let to_vip = with_vip_at(version.destination_offset)
+            .destination_port_is(vip.port())
+            .only_to_this_host();
         batch.add_rule("prerouting", &to_vip.deliver_to(listener).accept());
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {

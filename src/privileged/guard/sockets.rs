@@ -1,4 +1,5 @@
-//! The TCP sockets of all programs at the addresses of VIPs: the guard counts them and resets them with `sock_diag(7)`, as `ss --kill` does.
+//! The TCP sockets of all programs at the addresses of VIPs: the guard counts them and resets them
+//! with `sock_diag(7)`, as `ss --kill` does.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,7 +10,8 @@ use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::{SendFlags, sendto};
 
 use crate::netlink::{
-    Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events, request,
+    Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events,
+    request,
 };
 use chinthe_core::guard::Reset;
 use chinthe_wire::path_check;
@@ -17,7 +19,8 @@ use chinthe_wire::path_check;
 /// The types of the messages, from `linux/sock_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// The attribute with a socket's options, and the bit of `IP_TRANSPARENT` in its first byte (`linux/inet_diag.h`, Linux 5.10).
+/// The attribute with a socket's options, and the bit of `IP_TRANSPARENT` in its first byte
+/// (`linux/inet_diag.h`, Linux 5.10).
 const INET_DIAG_SOCKOPT: u16 = 22;
 const TRANSPARENT: u8 = 1 << 5;
 /// The lengths of `inet_diag_sockid` and of `inet_diag_msg`.
@@ -53,8 +56,10 @@ struct Socket {
 impl Socket {
     /// Reads an `inet_diag_msg` with its attributes.
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (&[family, state, ..], id) =
-            (bytes.first_chunk::<4>()?, *bytes.get(4..)?.first_chunk::<ID_LENGTH>()?);
+        let (&[family, state, ..], id) = (
+            bytes.first_chunk::<4>()?,
+            *bytes.get(4..)?.first_chunk::<ID_LENGTH>()?,
+        );
         let number = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
         let end = |port: usize, address: usize| {
             let ip = match i32::from(family) {
@@ -62,11 +67,15 @@ impl Socket {
                 // A listener for both IP versions has its IPv4 clients as mapped addresses.
                 _ => IpAddr::from(*id[address..].first_chunk::<16>()?).to_canonical(),
             };
-            Some(SocketAddr::new(ip, u16::from_be_bytes([id[port], id[port + 1]])))
+            Some(SocketAddr::new(
+                ip,
+                u16::from_be_bytes([id[port], id[port + 1]]),
+            ))
         };
         let (unacknowledged, user, inode) = (number(60)?, number(64)?, number(68)?);
-        let options =
-            attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SOCKOPT).next().and_then(<[u8]>::first);
+        let options = attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SOCKOPT)
+            .next()
+            .and_then(<[u8]>::first);
         Some(Self {
             family,
             state,
@@ -94,19 +103,35 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Reads the sockets from the kernel. That takes some milliseconds, and longer with many connections.
+    /// Reads the sockets from the kernel. That takes some milliseconds, and longer with many
+    /// connections.
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
-        let (kernel, mut all, mut listening) =
-            (open_socket(Some(SOCK_DIAG), 0)?, Vec::new(), BTreeSet::new());
+        let (kernel, mut all, mut listening) = (
+            open_socket(Some(SOCK_DIAG), 0)?,
+            Vec::new(),
+            BTreeSet::new(),
+        );
         for family in [libc::AF_INET, libc::AF_INET6] {
-            let dump = encode(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, family as u8, &[0; ID_LENGTH]);
-            sendto(&kernel, &dump, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+            let dump = encode(
+                SOCK_DIAG_BY_FAMILY,
+                NLM_F_DUMP,
+                family as u8,
+                &[0; ID_LENGTH],
+            );
+            sendto(
+                &kernel,
+                &dump,
+                SendFlags::empty(),
+                &SocketAddrNetlink::new(0, 0),
+            )?;
             read_events(&kernel, |packet| {
                 let found = messages(packet).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
                 for socket in found.filter_map(|message| Socket::read(message.body)) {
                     if socket.state == LISTEN {
                         listening.insert(socket.local.port());
-                    } else if vips.contains(&socket.local.ip()) || vips.contains(&socket.remote.ip()) {
+                    } else if vips.contains(&socket.local.ip())
+                        || vips.contains(&socket.remote.ip())
+                    {
                         all.push(socket);
                     }
                 }
@@ -114,28 +139,49 @@ impl Sockets {
         }
         // The launcher has a listener.
         if listening.is_empty() {
-            return Err(io::Error::other("the kernel lists no sockets; it needs the module tcp_diag"));
+            return Err(io::Error::other(
+                "the kernel lists no sockets; it needs the module tcp_diag",
+            ));
         }
-        Ok(Self { kernel, all, listening })
+        Ok(Self {
+            kernel,
+            all,
+            listening,
+        })
     }
 
-    /// The connections of local programs at these addresses. The daemon's sockets are those of its user that are transparent or outgoing.
-    fn of_programs(&self, vip: &[IpAddr], daemon_user: Option<u32>) -> impl Iterator<Item = &Socket> {
+    /// The connections of local programs at these addresses. The daemon's sockets are those of its
+    /// user that are transparent or outgoing.
+    fn of_programs(
+        &self,
+        vip: &[IpAddr],
+        daemon_user: Option<u32>,
+    ) -> impl Iterator<Item = &Socket> {
         self.all.iter().filter(move |socket| {
             let is_outgoing = !self.listening.contains(&socket.local.port());
-            let is_daemon = Some(socket.user) == daemon_user && (socket.is_transparent || is_outgoing);
+            let is_daemon =
+                Some(socket.user) == daemon_user && (socket.is_transparent || is_outgoing);
             // Both ends of such a connection are here. The server's end counts.
             let is_local_client = is_outgoing
                 && socket.remote.ip() == socket.local.ip()
                 && self.listening.contains(&socket.remote.port());
-            socket.is_connected() && vip.contains(&socket.local.ip()) && !is_daemon && !is_local_client
+            socket.is_connected()
+                && vip.contains(&socket.local.ip())
+                && !is_daemon
+                && !is_local_client
         })
     }
 
-    /// See [`Reset::Stranded`]. A client that connects while this node has the VIP gets that as its source, unless it chooses another one.
+    /// See [`Reset::Stranded`]. A client that connects while this node has the VIP gets that as its
+    /// source, unless it chooses another one.
     fn stranded(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
-        let servers = self.all.iter().filter(|socket| vip.contains(&socket.local.ip()));
-        let served: BTreeSet<_> = servers.map(|server| (server.remote, server.local)).collect();
+        let servers = self
+            .all
+            .iter()
+            .filter(|socket| vip.contains(&socket.local.ip()));
+        let served: BTreeSet<_> = servers
+            .map(|server| (server.remote, server.local))
+            .collect();
         self.all.iter().filter(move |socket| {
             socket.is_connected()
                 && vip.contains(&socket.remote.ip())
@@ -151,14 +197,27 @@ impl Sockets {
     }
 
     /// Ends connections. Their programs get an error, and their other ends a reset.
-    pub(super) fn reset(&self, vip: &[IpAddr], reset: Reset, daemon_user: Option<u32>) -> io::Result<()> {
+    pub(super) fn reset(
+        &self,
+        vip: &[IpAddr],
+        reset: Reset,
+        daemon_user: Option<u32>,
+    ) -> io::Result<()> {
         let stranded = (reset >= Reset::Stranded).then(|| self.stranded(vip));
         let of_programs = (reset >= Reset::All).then(|| self.of_programs(vip, daemon_user));
-        for socket in stranded.into_iter().flatten().chain(of_programs.into_iter().flatten()) {
-            let reply = request(&self.kernel, &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, &socket.id))?;
+        for socket in stranded
+            .into_iter()
+            .flatten()
+            .chain(of_programs.into_iter().flatten())
+        {
+            let reply = request(
+                &self.kernel,
+                &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, &socket.id),
+            )?;
             match reply.accepted() {
                 // The connection has ended meanwhile.
-                Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
+                Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
+                }
                 Err(error) => {
                     return Err(io::Error::other(format!(
                         "{error}; the kernel needs CONFIG_INET_DIAG_DESTROY"
@@ -174,7 +233,13 @@ impl Sockets {
 /// An `inet_diag_req_v2` for TCP.
 fn encode(kind: u16, flags: u16, family: u8, id: &[u8; ID_LENGTH]) -> Vec<u8> {
     let rest = Attributes::after(&[&STATES.to_ne_bytes()[..], id].concat());
-    message(kind, flags, 0, [family, libc::IPPROTO_TCP as u8, 0, 0], &rest)
+    message(
+        kind,
+        flags,
+        0,
+        [family, libc::IPPROTO_TCP as u8, 0, 0],
+        &rest,
+    )
 }
 
 #[cfg(test)]
@@ -186,12 +251,17 @@ mod tests {
     #[test]
     fn a_connection_of_a_client_on_the_node_counts_once_and_is_not_stranded() {
         // No other test uses this address.
-        let vip = [IpAddr::from(Ipv4Addr::from_bits(0x7f40_0000 | std::process::id()))];
+        let vip = [IpAddr::from(Ipv4Addr::from_bits(
+            0x7f40_0000 | std::process::id(),
+        ))];
         let listener = TcpListener::bind((vip[0], 0)).unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _server = listener.accept().unwrap();
         let mut sockets = Sockets::read(&vip.into()).unwrap();
-        assert_eq!(sockets.count(&vip, Some(rustix::process::geteuid().as_raw())), 1);
+        assert_eq!(
+            sockets.count(&vip, Some(rustix::process::geteuid().as_raw())),
+            1
+        );
         assert_eq!(sockets.stranded(&vip).count(), 0);
         sockets.all.retain(|socket| socket.local.ip() != vip[0]);
         assert_eq!(sockets.stranded(&vip).count(), 1, "without its server");

@@ -1,10 +1,12 @@
 //! Routing rules for a VIP whose subnet is also on another interface of the node.
 //!
-//! The kernel has one best route to such a subnet, and it may lead through the other interface. With `rp_filter = 1` the VIP's
-//! interface then drops the clients' packets, and with `arp_filter = 1` it answers no ARP request. The other interface can't
-//! answer instead: the fence allows only one MAC address for a VIP.
+//! The kernel has one best route to such a subnet, and it may lead through the other interface.
+//! With `rp_filter = 1` the VIP's interface then drops the clients' packets, and with
+//! `arp_filter = 1` it answers no ARP request. The other interface can't answer instead: the fence
+//! allows only one MAC address for a VIP.
 //!
-//! So packets from the VIP get a routing table in which its own interface leads to the subnet. Both filters use that table, too.
+//! So packets from the VIP get a routing table in which its own interface leads to the subnet. Both
+//! filters use that table, too.
 //!
 //! ```text
 //!   32765: from 192.0.2.69 lookup 7781000     just before the main table, after the operator's own rules
@@ -14,8 +16,8 @@
 //!   throw 172.17.0.0/16                       other routes that those would hide: the main table applies
 //! ```
 //!
-//! All nodes have the rules while they run, so a takeover doesn't wait for them. They have no effect on a node without the VIP.
-//! IPv6 has neither filter.
+//! All nodes have the rules while they run, so a takeover doesn't wait for them. They have no
+//! effect on a node without the VIP. IPv6 has neither filter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,8 +36,15 @@ type Network = (IpAddr, u8);
 /// A route or a rule. In their order, each comes after those that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Entry {
-    Route { path: Path, table: u32, destination: Network },
-    Rule { source: IpAddr, table: u32 },
+    Route {
+        path: Path,
+        table: u32,
+        destination: Network,
+    },
+    Rule {
+        source: IpAddr,
+        table: u32,
+    },
 }
 
 /// Where a route leads. Interfaces are given by their index.
@@ -55,23 +64,49 @@ pub(super) fn table_numbers(instance: u8) -> Range<u32> {
 
 /// The entries that the kernel has for these tables.
 pub(super) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
-    let routes = kernel.routes.iter().filter(|route| numbers.contains(&route.table)).map(|route| {
-        let path = match route.paths.first() {
-            Some((interface, Some(gateway))) => Path::Gateway(*interface, *gateway),
-            Some((interface, None)) => Path::Link(*interface),
-            None => Path::Throw,
-        };
-        Entry::Route { path, table: route.table, destination: (route.destination, route.prefix) }
-    });
-    let rules = kernel.rules.iter().filter(|(_, table)| numbers.contains(table));
-    routes.chain(rules.map(|&(source, table)| Entry::Rule { source, table })).collect()
+    let routes = kernel
+        .routes
+        .iter()
+        .filter(|route| numbers.contains(&route.table))
+        .map(|route| {
+            let path = match route.paths.first() {
+                Some((interface, Some(gateway))) => Path::Gateway(*interface, *gateway),
+                Some((interface, None)) => Path::Link(*interface),
+                None => Path::Throw,
+            };
+            Entry::Route {
+                path,
+                table: route.table,
+                destination: (route.destination, route.prefix),
+            }
+        });
+    let rules = kernel
+        .rules
+        .iter()
+        .filter(|(_, table)| numbers.contains(table));
+    routes
+        .chain(rules.map(|&(source, table)| Entry::Rule { source, table }))
+        .collect()
 }
 
 /// The entries that the addresses `vips` on an interface need. There are none in usual networks.
-pub(super) fn needed(kernel: &Tables, interface: u32, vips: &[IpAddr], table: u32) -> BTreeSet<Entry> {
-    let own = kernel.addresses.iter().filter(|address| !address.is_single() && address.interface != LOOPBACK);
+pub(super) fn needed(
+    kernel: &Tables,
+    interface: u32,
+    vips: &[IpAddr],
+    table: u32,
+) -> BTreeSet<Entry> {
+    let own = kernel
+        .addresses
+        .iter()
+        .filter(|address| !address.is_single() && address.interface != LOOPBACK);
     let own: Vec<_> = own
-        .map(|address| (address.interface, (subnet(address.ip, address.prefix), address.prefix)))
+        .map(|address| {
+            (
+                address.interface,
+                (subnet(address.ip, address.prefix), address.prefix),
+            )
+        })
         .collect();
     plan(&own, &kernel.routes, interface, vips, table)
 }
@@ -95,22 +130,38 @@ fn plan(
             entries.insert(Entry::Rule { source: vip, table });
         }
     }
-    let mut paths: BTreeMap<Network, Path> =
-        subnets.iter().map(|network| (*network, Path::Link(interface))).collect();
-    let mut main: Vec<&Route> = routes.iter().filter(|route| route.table == MAIN_TABLE).collect();
+    let mut paths: BTreeMap<Network, Path> = subnets
+        .iter()
+        .map(|network| (*network, Path::Link(interface)))
+        .collect();
+    let mut main: Vec<&Route> = routes
+        .iter()
+        .filter(|route| route.table == MAIN_TABLE)
+        .collect();
     main.sort_by_key(|route| route.metric);
     for route in main.into_iter().filter(|route| route.destination.is_ipv4()) {
         let mut gateways = route.paths.iter().filter_map(|(_, gateway)| *gateway);
-        let gateway = gateways.find(|gateway| subnets.iter().any(|network| contains(*network, *gateway)));
+        let gateway =
+            gateways.find(|gateway| subnets.iter().any(|network| contains(*network, *gateway)));
         let path = gateway.map_or(Path::Throw, |gateway| Path::Gateway(interface, gateway));
-        paths.entry((route.destination, route.prefix)).or_insert(path);
+        paths
+            .entry((route.destination, route.prefix))
+            .or_insert(path);
     }
-    let used: Vec<Network> =
-        paths.iter().filter(|(_, path)| **path != Path::Throw).map(|(network, _)| *network).collect();
+    let used: Vec<Network> = paths
+        .iter()
+        .filter(|(_, path)| **path != Path::Throw)
+        .map(|(network, _)| *network)
+        .collect();
     paths.retain(|(first, prefix), _| {
-        used.iter().any(|network| network.1 <= *prefix && contains(*network, *first))
+        used.iter()
+            .any(|network| network.1 <= *prefix && contains(*network, *first))
     });
-    entries.extend(paths.into_iter().map(|(destination, path)| Entry::Route { path, table, destination }));
+    entries.extend(paths.into_iter().map(|(destination, path)| Entry::Route {
+        path,
+        table,
+        destination,
+    }));
     entries
 }
 
@@ -147,13 +198,26 @@ mod tests {
         let entries = |own: &[(u32, Network)], routes: &[Route]| {
             Vec::from_iter(plan(own, routes, 3, &[ip("192.0.2.69")], 9))
         };
-        let to = |destination, path| Entry::Route { path, table: 9, destination };
-        let (link, rule) = (to(shared, Path::Link(3)), Entry::Rule { source: ip("192.0.2.69"), table: 9 });
+        let to = |destination, path| Entry::Route {
+            path,
+            table: 9,
+            destination,
+        };
+        let (link, rule) = (
+            to(shared, Path::Link(3)),
+            Entry::Rule {
+                source: ip("192.0.2.69"),
+                table: 9,
+            },
+        );
         let default = to((ip("0.0.0.0"), 0), Path::Gateway(3, ip("192.0.2.1")));
 
         assert_eq!(entries(&[(3, shared), (4, containers)], &routes), []);
         for own in [&[(2, shared), (3, shared)][..], &[(2, shared)]] {
-            assert_eq!(entries(own, &routes), [link, default, to(containers, Path::Throw), rule]);
+            assert_eq!(
+                entries(own, &routes),
+                [link, default, to(containers, Path::Throw), rule]
+            );
         }
         routes.push(route("0.0.0.0", 0, 50, (4, Some("172.17.0.1"))));
         assert_eq!(

@@ -1,11 +1,13 @@
-//! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their MAC addresses.
+//! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their
+//! MAC addresses.
 //!
-//! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All nodes have the same buckets and
-//! the rules, so a takeover changes nothing here. A packet that was spread has a TTL of the [ring](super::ring), and no
-//! node spreads it again.
+//! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All
+//! nodes have the same buckets and the rules, so a takeover changes nothing here. A packet that was
+//! spread has a TTL of the [ring](super::ring), and no node spreads it again.
 //!
-//! The rules also send the datagrams of the [`spread_check`] back, and record those that come back. They apply only to the addresses in
-//! the sets `vips4` and `vips6`, whose elements expire if the guard dies.
+//! The rules also send the datagrams of the [`spread_check`] back, and record those that come back.
+//! They apply only to the addresses in the sets `vips4` and `vips6`, whose elements expire if the
+//! guard dies.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +15,8 @@ use std::time::Duration;
 
 use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, dump_elements, pair,
+    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, dump_elements,
+    pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
@@ -27,7 +30,8 @@ use chinthe_wire::spread_check;
 const FAMILY: Family = Family::Netdev;
 /// The priority of the chains: after the fence.
 const PRIORITY: i32 = 10;
-/// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first fragment has the ports.
+/// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first
+/// fragment has the ports.
 const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
 /// All nodes have to hash alike.
 const SEED: u32 = 7780;
@@ -58,11 +62,19 @@ pub(super) fn table(
     ports: &[SpreadPorts],
     lifetime: Duration,
 ) -> Batch {
-    let mut batch =
-        Batch::replacement(FAMILY, name, "active = all: gives each node its share of the clients");
+    let mut batch = Batch::replacement(
+        FAMILY,
+        name,
+        "active = all: gives each node its share of the clients",
+    );
     add_vips(&mut batch, vips, lifetime);
     for version in Version::ALL {
-        batch.add_set(&version.named("reached"), NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+        batch.add_set(
+            &version.named("reached"),
+            NFT_SET_TIMEOUT | NFT_SET_EVAL,
+            version.address,
+            None,
+        );
     }
     let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
     for vip in vips {
@@ -70,10 +82,21 @@ pub(super) fn table(
     }
     for (number, (link, vips)) in interfaces.into_iter().enumerate() {
         let ingress = format!("ingress{number}");
-        let hook = batch.hook(INGRESS, PRIORITY).name(NFTA_HOOK_DEV, &link.name);
-        batch.add_base_chain(&ingress, "filter", &hook, "packets for a VIP, on its interface");
+        let hook = batch
+            .hook(INGRESS, PRIORITY)
+            .name(NFTA_HOOK_DEV, &link.name);
+        batch.add_base_chain(
+            &ingress,
+            "filter",
+            &hook,
+            "packets for a VIP, on its interface",
+        );
         for version in Version::ALL {
-            if vips.iter().flat_map(|vip| &vip.addresses).any(|address| version.has(*address)) {
+            if vips
+                .iter()
+                .flat_map(|vip| &vip.addresses)
+                .any(|address| version.has(*address))
+            {
                 add_spreading(&mut batch, &ingress, version, link, &vips, ports);
                 add_check(&mut batch, &ingress, version, link, &vips);
             }
@@ -97,11 +120,18 @@ pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
 fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
     for version in Version::ALL {
         let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
-        batch.add_expiring_set(&version.named("vips"), version.address, None, elements, lifetime);
+        batch.add_expiring_set(
+            &version.named("vips"),
+            version.address,
+            None,
+            elements,
+            lifetime,
+        );
     }
 }
 
-/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes MAC addresses.
+/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes MAC
+/// addresses.
 fn frame(version: Version) -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.meta_is(Meta::EtherType, &version.ether_type)
@@ -117,94 +147,175 @@ fn add_spreading(
 ) {
     // Usually all VIPs have the same nodes.
     let mut groups: Vec<(&Shares, Vec<IpAddr>)> = Vec::new();
-    for vip in vips.iter().filter(|vip| vip.shares.nodes.iter().any(|mac| *mac != link.mac)) {
-        let addresses = vip.addresses.iter().copied().filter(|address| version.has(*address));
+    for vip in vips
+        .iter()
+        .filter(|vip| vip.shares.nodes.iter().any(|mac| *mac != link.mac))
+    {
+        let addresses = vip
+            .addresses
+            .iter()
+            .copied()
+            .filter(|address| version.has(*address));
         match groups.iter_mut().find(|(shares, _)| **shares == vip.shares) {
             Some((_, known)) => known.extend(addresses),
             None => groups.push((&vip.shares, addresses.collect())),
         }
     }
-    let (by_port, by_hash) =
-        (version.named(&format!("{ingress}_ports")), version.named(&format!("{ingress}_nodes")));
-    batch.add_chain(&by_hash, "a hash of the client's address and port selects a node's MAC address");
-    for (number, (shares, addresses)) in groups.iter().enumerate().filter(|(_, (_, all))| !all.is_empty()) {
+    let (by_port, by_hash) = (
+        version.named(&format!("{ingress}_ports")),
+        version.named(&format!("{ingress}_nodes")),
+    );
+    batch.add_chain(
+        &by_hash,
+        "a hash of the client's address and port selects a node's MAC address",
+    );
+    for (number, (shares, addresses)) in groups
+        .iter()
+        .enumerate()
+        .filter(|(_, (_, all))| !all.is_empty())
+    {
         let set = format!("{by_hash}_{number}");
-        batch.add_fixed_set(&set, version.address, version.elements(addresses.iter().copied()));
+        batch.add_fixed_set(
+            &set,
+            version.address,
+            version.elements(addresses.iter().copied()),
+        );
 
         let buckets = shares.buckets();
         // A packet of an own bucket finds no element, and stays here.
         let others = (0_u32..).zip(&buckets).filter(|(_, mac)| **mac != link.mac);
-        let others: Vec<_> = others.map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0)).collect();
+        let others: Vec<_> = others
+            .map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0))
+            .collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
         let port = version.next_register();
-        let client = version.source(version.destination(frame(version)).in_set(&set)).load(
-            Header::Transport,
-            0,
-            2,
-            port,
-        );
-        let node = client.hash(version.address.1 + 4, buckets.len() as u32, SEED).look_up_in(nodes, 0);
+        let client = version
+            .source(version.destination(frame(version)).in_set(&set))
+            .load(Header::Transport, 0, 2, port);
+        let node = client
+            .hash(version.address.1 + 4, buckets.len() as u32, SEED)
+            .look_up_in(nodes, 0);
         let rule = version.set_ttl(node.store(Header::Link, 0, 6), first_ttl(shares.steps));
         let rule = send(batch, rule, version, link, addresses);
-        batch.add_rule(&by_hash, &rule.because("the TTL marks the packet as spread"));
+        batch.add_rule(
+            &by_hash,
+            &rule.because("the TTL marks the packet as spread"),
+        );
     }
 
     batch.add_chain(&by_port, "only the ports of services are spread");
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
         let mut rule = version.netdev_packet();
         if !ports.first.ip().is_unspecified() {
-            rule = rule.bytes_are(Header::Network, version.destination_offset, &octets(ports.first.ip()));
+            rule = rule.bytes_are(
+                Header::Network,
+                version.destination_offset,
+                &octets(ports.first.ip()),
+            );
         }
         let rule = of_transport(rule, version, ports.transport).load(Header::Transport, 2, 2, 0);
         let rule = rule.within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes());
         batch.add_rule(&by_port, &rule.jump(&by_hash));
     }
 
-    let to_vip = version.destination(version.netdev_packet()).in_set(&version.named("vips"));
+    let to_vip = version
+        .destination(version.netdev_packet())
+        .in_set(&version.named("vips"));
     let mut from_client = version
         .ttl(to_vip.meta_is(Meta::PacketType, &[libc::PACKET_HOST]))
         .outside(&TTL_RANGE.0, &TTL_RANGE.1);
     if version.is_ipv4() {
-        from_client = from_client.load(Header::Network, FRAGMENT.0, 2, 0).has_none(&FRAGMENT.1);
+        from_client = from_client
+            .load(Header::Network, FRAGMENT.0, 2, 0)
+            .has_none(&FRAGMENT.1);
     }
-    batch.add_rule(ingress, &from_client.jump(&by_port).because("not spread yet, and no fragment"));
+    batch.add_rule(
+        ingress,
+        &from_client
+            .jump(&by_port)
+            .because("not spread yet, and no fragment"),
+    );
 }
 
-/// Continues if the transport header follows the IP header at once. That excludes the fragments of IPv6.
+/// Continues if the transport header follows the IP header at once. That excludes the fragments of
+/// IPv6.
 fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
-    rule.bytes_are(Header::Network, version.protocol_offset, &[transport.number()])
+    rule.bytes_are(
+        Header::Network,
+        version.protocol_offset,
+        &[transport.number()],
+    )
 }
 
 fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
-    let addresses =
-        vips.iter().filter_map(|vip| vip.addresses.first()).filter(|address| version.has(**address));
+    let addresses = vips
+        .iter()
+        .filter_map(|vip| vip.addresses.first())
+        .filter(|address| version.has(**address));
     let addresses: Vec<IpAddr> = addresses.copied().collect();
-    let Some(foreign) = addresses.first().map(|vip| octets(spread_check::foreign_address(*vip))) else {
+    let Some(foreign) = addresses
+        .first()
+        .map(|vip| octets(spread_check::foreign_address(*vip)))
+    else {
         return;
     };
     let with_foreign_at = |offset| {
-        let rule = version.netdev_packet().bytes_are(Header::Network, offset, &foreign);
+        let rule = version
+            .netdev_packet()
+            .bytes_are(Header::Network, offset, &foreign);
         of_transport(rule, version, Transport::Udp).destination_port_is(spread_check::PORT)
     };
     let (vips, length) = (version.named("vips"), version.address.1);
 
-    let reply = version.destination(with_foreign_at(version.source_offset)).in_set(&vips);
-    let reply = version.destination(reply).renew_in(&version.named("reached"), REACHED);
-    batch.add_rule(ingress, &reply.drop().because("spread check: the holder's frames reach this node"));
+    let reply = version
+        .destination(with_foreign_at(version.source_offset))
+        .in_set(&vips);
+    let reply = version
+        .destination(reply)
+        .renew_in(&version.named("reached"), REACHED);
+    batch.add_rule(
+        ingress,
+        &reply
+            .drop()
+            .because("spread check: the holder's frames reach this node"),
+    );
 
-    let request = with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
+    let request =
+        with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     let request = version.source(request).in_set(&vips);
     // The checksums stay the same when the addresses are swapped.
-    let swapped = version.source(request).store(Header::Network, version.destination_offset, length);
-    let swapped = swapped.load_bytes(&foreign).store(Header::Network, version.source_offset, length);
-    let back = swapped.load(Header::Link, 6, 6, 0).store(Header::Link, 0, 6);
+    let swapped =
+        version
+            .source(request)
+            .store(Header::Network, version.destination_offset, length);
+    let swapped =
+        swapped
+            .load_bytes(&foreign)
+            .store(Header::Network, version.source_offset, length);
+    let back = swapped
+        .load(Header::Link, 6, 6, 0)
+        .store(Header::Link, 0, 6);
     let rule = send(batch, back, version, link, &addresses);
-    batch.add_rule(ingress, &rule.because("spread check: send it back with swapped addresses"));
+    batch.add_rule(
+        ingress,
+        &rule.because("spread check: send it back with swapped addresses"),
+    );
 }
 
-/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's MAC address.
-fn send(batch: &mut Batch, rule: Rule, version: Version, link: &Link, addresses: &[IpAddr]) -> Rule {
-    let interfaces = batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
+/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's MAC
+/// address.
+fn send(
+    batch: &mut Batch,
+    rule: Rule,
+    version: Version,
+    link: &Link,
+    addresses: &[IpAddr],
+) -> Rule {
+    let interfaces =
+        batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
     let from_here = rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6);
-    version.destination(from_here).look_up_in(interfaces, 0).send_out()
+    version
+        .destination(from_here)
+        .look_up_in(interfaces, 0)
+        .send_out()
 }

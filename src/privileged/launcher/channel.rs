@@ -1,6 +1,7 @@
 //! The connection between two of this program's processes: a pair of Unix packet sockets.
 //!
-//! Each packet holds one or more messages in `postcard`'s encoding. Packets arrive whole and in order.
+//! Each packet holds one or more messages in `postcard`'s encoding. Packets arrive whole and in
+//! order.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,8 +14,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recv, recvmsg, sendmsg, shutdown,
-    socketpair,
+    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recv, recvmsg, sendmsg,
+    shutdown, socketpair,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,7 +28,10 @@ const MAX_PACKET: usize = 128 * 1024;
 const MAX_WAITING: usize = 16;
 
 /// A process that sends nothing for this long hangs, and the wait for its end is over.
-const END_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
+const END_TIMEOUT: Timespec = Timespec {
+    tv_sec: 5,
+    tv_nsec: 0,
+};
 
 /// One end of the connection. A call blocks only if its description says that it waits.
 pub struct Channel {
@@ -58,7 +62,11 @@ impl Channel {
 
     /// Uses `socket` as this process's end.
     pub fn new(socket: OwnedFd) -> Self {
-        Self { socket, buffer: vec![0; MAX_PACKET], waiting: RefCell::default() }
+        Self {
+            socket,
+            buffer: vec![0; MAX_PACKET],
+            waiting: RefCell::default(),
+        }
     }
 
     /// Adds a message to the next packet. [`flush`](Self::flush) sends it.
@@ -68,7 +76,10 @@ impl Channel {
         let bytes = encode(message)?;
         let mut waiting = self.waiting.borrow_mut();
         let is_full = waiting.len() >= MAX_WAITING;
-        match waiting.back_mut().filter(|last| last.len() + bytes.len() <= MAX_PACKET) {
+        match waiting
+            .back_mut()
+            .filter(|last| last.len() + bytes.len() <= MAX_PACKET)
+        {
             Some(last) => last.extend(bytes),
             None if is_full => return Err(io::ErrorKind::WouldBlock.into()),
             None => waiting.push_back(bytes),
@@ -89,8 +100,13 @@ impl Channel {
         Ok(())
     }
 
-    /// Sends a message in a packet of its own, with `attached` as a copy of one of this process's sockets.
-    pub fn send(&self, message: &impl Serialize, attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    /// Sends a message in a packet of its own, with `attached` as a copy of one of this process's
+    /// sockets.
+    pub fn send(
+        &self,
+        message: &impl Serialize,
+        attached: Option<BorrowedFd<'_>>,
+    ) -> io::Result<()> {
         self.flush()?;
         send_packet(self.as_fd(), &encode(message)?, attached)
     }
@@ -102,7 +118,8 @@ impl Channel {
         self.wait_for_end(Some(&END_TIMEOUT));
     }
 
-    /// Waits until the other process has closed its end, or was silent for `timeout`. Discards its messages.
+    /// Waits until the other process has closed its end, or was silent for `timeout`. Discards its
+    /// messages.
     pub(crate) fn wait_for_end(mut self, timeout: Option<&Timespec>) {
         loop {
             if poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], timeout) == Ok(0) {
@@ -115,7 +132,8 @@ impl Channel {
         }
     }
 
-    /// Waits for the next packet. Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other process has ended.
+    /// Waits for the next packet. Fails with `TimedOut` at the deadline, and with `BrokenPipe` if
+    /// the other process has ended.
     pub(crate) fn receive_until<T: DeserializeOwned>(
         &mut self,
         deadline: Instant,
@@ -126,7 +144,9 @@ impl Channel {
                 Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
                 Received::Nothing => {}
             }
-            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            let left = deadline
+                .checked_duration_since(Instant::now())
+                .ok_or(io::ErrorKind::TimedOut)?;
             poll_for(&mut [PollFd::new(&self.socket, PollFlags::IN)], left)?;
         }
     }
@@ -138,8 +158,8 @@ impl Channel {
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
         let mut into = [io::IoSliceMut::new(&mut self.buffer)];
         let mut receive = || recvmsg(&self.socket, &mut into, &mut ancillary, flags);
-        // If the other process died with unread messages, the kernel reports that before it delivers the last
-        // messages of that process.
+        // If the other process died with unread messages, the kernel reports that before it
+        // delivers the last messages of that process.
         let received = receive().or_else(|error| match error {
             Errno::CONNRESET => receive(),
             other => Err(other),
@@ -155,7 +175,10 @@ impl Channel {
             RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
             _ => None,
         });
-        Ok(Received::Messages(decode(&self.buffer[..length])?, attached))
+        Ok(Received::Messages(
+            decode(&self.buffer[..length])?,
+            attached,
+        ))
     }
 }
 
@@ -180,7 +203,10 @@ pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     // Enough for an order or a report, of which each interval has one for every VIP.
     let bytes = postcard::to_extend(message, Vec::with_capacity(64)).map_err(io::Error::other)?;
     if bytes.len() > MAX_PACKET {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the message is too large for one packet"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "the message is too large for one packet",
+        ));
     }
     Ok(bytes)
 }
@@ -204,11 +230,12 @@ pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result
     }
 }
 
-/// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is readable.
+/// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is
+/// readable.
 #[allow(unsafe_code)]
 pub(crate) fn async_socket<T: AsRawFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
-    // SAFETY: each type that this module's users pass owns one descriptor, always returns that one, and closes it
-    // only when it is dropped.
+    // SAFETY: each type that this module's users pass owns one descriptor, always returns that one,
+    // and closes it only when it is dropped.
     unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
 }
 
@@ -242,7 +269,9 @@ mod tests {
         }
         assert!(matches!(guard.receive::<u32>(), Ok(Received::Nothing)));
         daemon.send(&3_u32, None).expect("the message is sent");
-        assert!(matches!(guard.receive::<u32>(), Ok(Received::Messages(got, None)) if got == [1, 2]));
+        assert!(
+            matches!(guard.receive::<u32>(), Ok(Received::Messages(got, None)) if got == [1, 2])
+        );
         assert!(is_message(&guard.receive(), 3));
         guard.send(&4_u32, None).expect("the message is sent");
         drop(guard);
@@ -260,7 +289,10 @@ mod tests {
             daemon.add(&count).expect("there is room");
             daemon.flush().expect("the guard is alive");
             daemon.waiting.borrow_mut().push_back(Vec::new());
-            daemon.waiting.borrow_mut().retain(|packet| !packet.is_empty());
+            daemon
+                .waiting
+                .borrow_mut()
+                .retain(|packet| !packet.is_empty());
             count += 1;
             assert!(count < 100_000, "the socket is never full");
         }
@@ -289,9 +321,16 @@ mod tests {
         let mut guard = Channel::new(guard);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("the socket is bound");
-        daemon.send(&1_u32, Some(listener.as_fd())).expect("the message is sent");
-        let Ok(Received::Messages(messages, Some(socket))) = guard.receive::<u32>() else { panic!() };
+        daemon
+            .send(&1_u32, Some(listener.as_fd()))
+            .expect("the message is sent");
+        let Ok(Received::Messages(messages, Some(socket))) = guard.receive::<u32>() else {
+            panic!()
+        };
         assert_eq!(messages, [1]);
-        assert_eq!(std::net::TcpListener::from(socket).local_addr().ok(), Some(address));
+        assert_eq!(
+            std::net::TcpListener::from(socket).local_addr().ok(),
+            Some(address)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The launcher's child processes. They are known by their ids, because only those outlast an upgrade of the launcher.
+//! The launcher's child processes. They are known by their ids, because only those outlast an
+//! upgrade of the launcher.
 
 use std::io;
 use std::process::Command;
@@ -24,7 +25,10 @@ impl Child {
     }
 
     fn id(self) -> io::Result<Pid> {
-        i32::try_from(self.0).ok().and_then(Pid::from_raw).ok_or_else(|| io::ErrorKind::NotFound.into())
+        i32::try_from(self.0)
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     pub(super) fn signal(self, signal: Signal) {
@@ -57,21 +61,27 @@ impl Helpers {
     }
 
     pub(super) fn kill(&self, role: Role) {
-        self.0.iter().filter(|(has, _)| *has == role).for_each(|(_, child)| child.signal(Signal::KILL));
+        self.0
+            .iter()
+            .filter(|(has, _)| *has == role)
+            .for_each(|(_, child)| child.signal(Signal::KILL));
     }
 
     pub(super) fn remove_ended(&mut self) {
-        self.0.retain(|(_, child)| matches!(child.collect(), Ok(None)));
+        self.0
+            .retain(|(_, child)| matches!(child.collect(), Ok(None)));
     }
 
-    /// After the daemon's end, other daemons must not keep its ports. The guards end by themselves when they have removed its
-    /// VIPs. A forwarder also ends with its daemon, but the next one doesn't have to wait for that.
+    /// After the daemon's end, other daemons must not keep its ports. The guards end by themselves
+    /// when they have removed its VIPs. A forwarder also ends with its daemon, but the next one
+    /// doesn't have to wait for that.
     pub(super) async fn await_end(&mut self) {
         self.kill(Role::NewDaemon);
         self.kill(Role::OldDaemon);
         let deadline = Instant::now() + GUARD_TIMEOUT;
-        let is_awaited =
-            |(role, _): &(Role, Child)| matches!(role, Role::Guard | Role::NewDaemon | Role::OldDaemon);
+        let is_awaited = |(role, _): &(Role, Child)| {
+            matches!(role, Role::Guard | Role::NewDaemon | Role::OldDaemon)
+        };
         while self.0.iter().any(is_awaited) && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
             self.remove_ended();

@@ -1,7 +1,8 @@
 //! Copies of the configuration file and of the files that it names.
 //!
-//! The configuration decides which files the launcher reads, which ports it binds and which user a daemon gets. So the launcher
-//! uses only copies that it has read itself. The daemon only chooses one of them, by its digest.
+//! The configuration decides which files the launcher reads, which ports it binds and which user a
+//! daemon gets. So the launcher uses only copies that it has read itself. The daemon only chooses
+//! one of them, by its digest.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,8 @@ pub type FilesDigest = [u8; 32];
 pub struct Files {
     config: FileCopy,
     named: Vec<FileCopy>,
-    /// The defaults of `vip.interface` at that moment. Launcher and daemon have to agree on them, also after a link has lost its address.
+    /// The defaults of `vip.interface` at that moment. Launcher and daemon have to agree on them,
+    /// also after a link has lost its address.
     #[serde(default)]
     interfaces: BTreeMap<String, String>,
 }
@@ -50,25 +52,38 @@ enum Content {
 impl Files {
     /// Reads the configuration file `path`, and the files that it names.
     pub fn read(path: &Path) -> Self {
-        let mut files = Self { config: FileCopy::read(path), named: Vec::new(), interfaces: BTreeMap::new() };
+        let mut files = Self {
+            config: FileCopy::read(path),
+            named: Vec::new(),
+            interfaces: BTreeMap::new(),
+        };
         if let Ok((config, _)) = files.load() {
             files.interfaces = config::interfaces::find_defaults(&config);
-            files.named = named_files(config).iter().map(|path| FileCopy::read(path)).collect();
+            files.named = named_files(config)
+                .iter()
+                .map(|path| FileCopy::read(path))
+                .collect();
         }
         files
     }
 
     /// Parses the configuration file.
     pub fn load(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
-        let (mut config, lints) = config::load_opened(Path::new(&self.config.path), self.config.open())?;
+        let (mut config, lints) =
+            config::load_opened(Path::new(&self.config.path), self.config.open())?;
         config::interfaces::set_defaults(&mut config, &self.interfaces);
         clock::release_free_memory();
         Ok((config, lints))
     }
 
-    /// Opens the copy of a file that the configuration names. It has the permission bits of the original.
+    /// Opens the copy of a file that the configuration names. It has the permission bits of the
+    /// original.
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        self.named.iter().find(|copy| copy.path == path).ok_or(io::ErrorKind::NotFound)?.open()
+        self.named
+            .iter()
+            .find(|copy| copy.path == path)
+            .ok_or(io::ErrorKind::NotFound)?
+            .open()
     }
 
     /// A digest of the contents of all files.
@@ -83,7 +98,9 @@ impl Files {
                 Content::Unreadable { code, .. } => digest.update(code.unwrap_or(0).to_be_bytes()),
             }
         }
-        self.interfaces.values().for_each(|name| digest.update(name));
+        self.interfaces
+            .values()
+            .for_each(|name| digest.update(name));
         digest.finalize().into()
     }
 }
@@ -96,11 +113,15 @@ impl FileCopy {
             file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes)?;
             Ok(Content::Read { mode, bytes })
         };
-        let unreadable =
-            |error: io::Error| Content::Unreadable { code: error.raw_os_error(), message: error.to_string() };
+        let unreadable = |error: io::Error| Content::Unreadable {
+            code: error.raw_os_error(),
+            message: error.to_string(),
+        };
         Self {
             path: path.into(),
-            content: config::files::open(path).and_then(read).unwrap_or_else(unreadable),
+            content: config::files::open(path)
+                .and_then(read)
+                .unwrap_or_else(unreadable),
         }
     }
 
@@ -111,22 +132,40 @@ impl FileCopy {
                 file.set_permissions(Permissions::from_mode(*mode))?;
                 Ok(file)
             }
-            Content::Unreadable { code: Some(code), .. } => Err(io::Error::from_raw_os_error(*code)),
-            Content::Unreadable { code: None, message } => Err(io::Error::other(message.clone())),
+            Content::Unreadable {
+                code: Some(code), ..
+            } => Err(io::Error::from_raw_os_error(*code)),
+            Content::Unreadable {
+                code: None,
+                message,
+            } => Err(io::Error::other(message.clone())),
         }
     }
 }
 
 fn named_files(mut config: Config) -> Vec<PathBuf> {
-    let of_checks: BTreeSet<PathBuf> =
-        config.client_certificates().flat_map(|client| client.files.clone()).collect();
+    let of_checks: BTreeSet<PathBuf> = config
+        .client_certificates()
+        .flat_map(|client| client.files.clone())
+        .collect();
     let secret = config::secret_path(&config);
-    let tls_files = config.admin.node_port.iter().filter_map(|node| node.tls_files.clone()).flatten();
+    let tls_files = config
+        .admin
+        .node_port
+        .iter()
+        .filter_map(|node| node.tls_files.clone())
+        .flatten();
     let secrets = [config::next_secret_path(&secret), secret];
-    secrets.into_iter().chain(config.admin.token_file.clone()).chain(tls_files).chain(of_checks).collect()
+    secrets
+        .into_iter()
+        .chain(config.admin.token_file.clone())
+        .chain(tls_files)
+        .chain(of_checks)
+        .collect()
 }
 
-/// The copies that the launcher has read. They outlast its upgrade as JSON, so a new field needs a default.
+/// The copies that the launcher has read. They outlast its upgrade as JSON, so a new field needs a
+/// default.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct FileStore {
     /// The files with which the daemon runs. After a crash the next daemon starts with them.
@@ -151,7 +190,10 @@ impl FileStore {
         if self.candidates.len() >= MAX_CANDIDATES {
             self.candidates.remove(0);
         }
-        self.candidates.push(Stored { files, config: OnceCell::new() });
+        self.candidates.push(Stored {
+            files,
+            config: OnceCell::new(),
+        });
         let stored = &self.candidates[self.candidates.len() - 1];
         // Parsed now, because the start of a guard must not wait for that.
         stored.config();
@@ -162,13 +204,16 @@ impl FileStore {
         self.working.as_ref().map(|stored| &stored.files)
     }
 
-    /// Makes the files with this digest the working ones. False if the launcher has not read such files.
+    /// Makes the files with this digest the working ones. False if the launcher has not read such
+    /// files.
     pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
-            let is_selected = |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
+            let is_selected =
+                |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
             store.candidates.iter().position(is_selected)
         };
-        // Before an upgrade, the launcher may not have understood the file, and so not have read the files that it names.
+        // Before an upgrade, the launcher may not have understood the file, and so not have read
+        // the files that it names.
         let found = find(self).or_else(|| {
             self.read(path);
             find(self)
@@ -179,15 +224,22 @@ impl FileStore {
         self.working().is_some_and(|files| files.digest() == digest)
     }
 
-    /// The configurations that a daemon may use: the candidates, the latest first, and the working one.
+    /// The configurations that a daemon may use: the candidates, the latest first, and the working
+    /// one.
     pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
-        self.candidates.iter().rev().chain(&self.working).filter_map(Stored::config)
+        self.candidates
+            .iter()
+            .rev()
+            .chain(&self.working)
+            .filter_map(Stored::config)
     }
 }
 
 impl Stored {
     fn config(&self) -> Option<&Config> {
-        self.config.get_or_init(|| self.files.load().ok().map(|(config, _)| config)).as_ref()
+        self.config
+            .get_or_init(|| self.files.load().ok().map(|(config, _)| config))
+            .as_ref()
     }
 }
 
@@ -221,8 +273,12 @@ mod tests {
             fs::write(&path, format!("[cluster]\nname = '{name}'\nseeds = []\n")).unwrap();
             Files::read(&path).digest()
         };
-        let names =
-            |store: &FileStore| store.configs().map(|config| config.cluster.name.clone()).collect::<Vec<_>>();
+        let names = |store: &FileStore| {
+            store
+                .configs()
+                .map(|config| config.cluster.name.clone())
+                .collect::<Vec<_>>()
+        };
         let mut store = FileStore::default();
         let first = write("first");
         store.read(&path);

@@ -1,7 +1,8 @@
 //! The log of launcher, guard and forwarder: a few lines about their own failures.
 //!
-//! The lines go to standard error also under systemd. Most are the last output of a process, and the journal can't find the unit of
-//! a datagram whose sender has ended. So `journalctl -u chinthe` would miss them.
+//! The lines go to standard error also under systemd. Most are the last output of a process, and
+//! the journal can't find the unit of a datagram whose sender has ended. So `journalctl -u chinthe`
+//! would miss them.
 
 use std::env;
 use std::fmt::Display;
@@ -20,17 +21,24 @@ pub(crate) fn warn(message: impl Display) {
     write_line(&format!("warning: {message}\n"));
 }
 
-/// Drops the line if the disk is full or the reader of the pipe has stopped: the process must continue.
+/// Drops the line if the disk is full or the reader of the pipe has stopped: the process must
+/// continue.
 fn write_line(line: &str) {
     let (log, line) = (io::stderr(), with_priorities(line));
-    if poll(&mut [PollFd::new(&log, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
+    if poll(
+        &mut [PollFd::new(&log, PollFlags::OUT)],
+        Some(&Timespec::default()),
+    ) == Ok(1)
+    {
         let _ = rustix::io::write(&log, &line.as_bytes()[..line.len().min(LONGEST_LINE)]);
     }
 }
 
-/// If standard error is systemd's journal, begins each line with its priority (`sd-daemon(3)`). Other logs get the text unchanged.
+/// If standard error is systemd's journal, begins each line with its priority (`sd-daemon(3)`).
+/// Other logs get the text unchanged.
 pub fn with_priorities(text: &str) -> String {
-    let stream = rustix::fs::fstat(io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino));
+    let stream =
+        rustix::fs::fstat(io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino));
     if stream.is_ok_and(|stream| env::var("JOURNAL_STREAM") == Ok(stream)) {
         add_priorities(text)
     } else {
@@ -49,7 +57,10 @@ fn add_priorities(text: &str) -> String {
         }
         format!("{priority}{line}\n")
     };
-    text.lines().filter(|line| !line.is_empty()).map(add).collect()
+    text.lines()
+        .filter(|line| !line.is_empty())
+        .map(add)
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The launcher: the process that the operator or systemd starts, and the only one that keeps its privileges.
+//! The launcher: the process that the operator or systemd starts, and the only one that keeps its
+//! privileges.
 //!
 //! ```text
 //!   launcher ──┬── daemon      decides, checks, proxies, answers requests; after its start without privileges
@@ -6,14 +7,16 @@
 //!              └── forwarder   for services with `forward = "kernel"`; not root; CAP_NET_ADMIN
 //! ```
 //!
-//! The launcher reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
-//! privileges: start a guard, listen on a port below 1024, and read the configuration. After a crash the next daemon
-//! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
+//! The launcher reads nothing from the network. It starts another daemon if one is killed, and does
+//! for the daemon what needs privileges: start a guard, listen on a port below 1024, and read the
+//! configuration. After a crash the next daemon gets the [`files`] with which the last one ran.
+//! When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
-//! The launcher treats the daemon as hostile. It does only what the configuration names, and passes that limit on to
-//! guard and forwarder as their scope (`scope.rs`).
+//! The launcher treats the daemon as hostile. It does only what the configuration names, and passes
+//! that limit on to guard and forwarder as their scope (`scope.rs`).
 //!
-//! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
+//! For an upgrade it starts a new daemon beside the old one, and then becomes the new program
+//! itself, with the same process id.
 
 pub mod channel;
 mod children;
@@ -76,7 +79,8 @@ impl Role {
     }
 }
 
-/// What the daemon asks for. During an upgrade the launcher is an older version, so new requests and roles go at the end.
+/// What the daemon asks for. During an upgrade the launcher is an older version, so new requests
+/// and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Start a guard or a forwarder, which takes its orders from the attached socket.
@@ -106,23 +110,26 @@ pub enum Request {
     WorkingFiles,
 }
 
-/// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned
-/// move of a VIP, the guard's rules recognize the proxy's sockets by it.
+/// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted
+/// connections inherit it. After a planned move of a VIP, the guard's rules recognize the proxy's
+/// sockets by it.
 fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
 }
 
-/// The answer to a request: the number of the system's error, if there was one. An opened file is attached.
+/// The answer to a request: the number of the system's error, if there was one. An opened file is
+/// attached.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply(pub Result<(), i32>);
 
-/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for it, so the control loop must
-/// not call them. The others never block.
+/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for
+/// it, so the control loop must not call them. The others never block.
 pub struct Launcher {
     socket: OwnedFd,
     /// Locked from a request to its reply.
     replies: Mutex<Replies>,
-    /// The launcher's `/proc/PID/stat`. It stays open, because the control loop reads it ten times a second.
+    /// The launcher's `/proc/PID/stat`. It stays open, because the control loop reads it ten times
+    /// a second.
     stat: Option<File>,
 }
 
@@ -134,12 +141,13 @@ struct Replies {
 }
 
 impl Launcher {
-    /// Connects the daemon, whose standard input is the connection. From now on the daemon dies with its launcher.
-    /// A daemon that replaces another one also gets its connection to that one.
+    /// Connects the daemon, whose standard input is the connection. From now on the daemon dies
+    /// with its launcher. A daemon that replaces another one also gets its connection to that one.
     pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
-        // Soon some threads have no capabilities while others still have them. The kernel checks ptrace access for
-        // each thread, so an old daemon with the same user could write to their common memory.
+        // Soon some threads have no capabilities while others still have them. The kernel checks
+        // ptrace access for each thread, so an old daemon with the same user could write to their
+        // common memory.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         // The launcher may have died before the line above.
@@ -154,15 +162,24 @@ impl Launcher {
     fn new(channel: Channel, id: Option<Pid>) -> io::Result<Self> {
         let socket = channel.as_fd().try_clone_to_owned()?;
         let stat = id.and_then(|id| File::open(format!("/proc/{id}/stat")).ok());
-        Ok(Self { socket, replies: Mutex::new(Replies { channel, is_pending: false }), stat })
+        Ok(Self {
+            socket,
+            replies: Mutex::new(Replies {
+                channel,
+                is_pending: false,
+            }),
+            stat,
+        })
     }
 
-    /// Starts a guard or a forwarder that takes its orders from `socket`. If that fails, the socket is closed.
+    /// Starts a guard or a forwarder that takes its orders from `socket`. If that fails, the socket
+    /// is closed.
     pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::Start(role), Some(socket))
     }
 
-    /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running one.
+    /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running
+    /// one.
     pub fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::StartNewDaemon { upgrade }, Some(socket))
     }
@@ -172,7 +189,8 @@ impl Launcher {
         self.send(&Request::TakeOver, None)
     }
 
-    /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for some milliseconds.
+    /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for
+    /// some milliseconds.
     pub fn upgrade(&self) -> io::Result<()> {
         self.send(&Request::Upgrade, None)
     }
@@ -187,7 +205,8 @@ impl Launcher {
         self.send(&Request::Kill(role), None)
     }
 
-    /// Binds the socket of a service and sets `IP_TRANSPARENT`. Without the permission, the launcher does it.
+    /// Binds the socket of a service and sets `IP_TRANSPARENT`. Without the permission, the
+    /// launcher does it.
     pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
         let bind = || Ok(rustix::net::bind(socket, &address)?);
         match make_transparent(socket).and_then(|()| bind()) {
@@ -209,12 +228,18 @@ impl Launcher {
 
     /// Lets the launcher read the configuration and the files that it names.
     pub fn read_files(&self) -> io::Result<Files> {
-        from_memory_file(self.request(&Request::ReadFiles, None)?.ok_or(io::ErrorKind::InvalidData)?.into())
+        from_memory_file(
+            self.request(&Request::ReadFiles, None)?
+                .ok_or(io::ErrorKind::InvalidData)?
+                .into(),
+        )
     }
 
     /// The files with which the last daemon ran before it crashed. `None` at the first start.
     pub fn working_files(&self) -> io::Result<Option<Files>> {
-        self.request(&Request::WorkingFiles, None)?.map(|file| from_memory_file(file.into())).transpose()
+        self.request(&Request::WorkingFiles, None)?
+            .map(|file| from_memory_file(file.into()))
+            .transpose()
     }
 
     /// Lets the next daemon start with these files if this one crashes.
@@ -227,10 +252,17 @@ impl Launcher {
     /// Whether `SIGSTOP` or a debugger has stopped the launcher.
     pub fn is_stopped(&self) -> bool {
         let mut start = [0; 64];
-        let length = self.stat.as_ref().and_then(|stat| stat.read_at(&mut start, 0).ok()).unwrap_or(0);
+        let length = self
+            .stat
+            .as_ref()
+            .and_then(|stat| stat.read_at(&mut start, 0).ok())
+            .unwrap_or(0);
         // The state follows the name, which is in brackets and has at most 15 bytes.
         let start = String::from_utf8_lossy(&start[..length]);
-        start.rsplit(") ").next().is_some_and(|fields| fields.starts_with(['T', 't']))
+        start
+            .rsplit(") ")
+            .next()
+            .is_some_and(|fields| fields.starts_with(['T', 't']))
     }
 
     /// A handle without a launcher behind it, for tests. Every request fails.
@@ -238,7 +270,11 @@ impl Launcher {
         Self::new(Channel::pair().expect("a socket pair").0, None).expect("a copy of the socket")
     }
 
-    fn request(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<Option<OwnedFd>> {
+    fn request(
+        &self,
+        request: &Request,
+        attached: Option<BorrowedFd<'_>>,
+    ) -> io::Result<Option<OwnedFd>> {
         let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
         let deadline = Instant::now() + REPLY_TIMEOUT;
         if replies.is_pending {
@@ -251,7 +287,9 @@ impl Launcher {
         let (mut received, attached) = replies.channel.receive_until(deadline)?;
         replies.is_pending = false;
         let Reply(result) = received.pop().ok_or(io::ErrorKind::InvalidData)?;
-        result.map(|()| attached).map_err(io::Error::from_raw_os_error)
+        result
+            .map(|()| attached)
+            .map_err(io::Error::from_raw_os_error)
     }
 
     fn send(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
@@ -266,32 +304,45 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the daemon's socket and its
-/// scope on standard input. `run` gets that socket, the scope, and the channel on which further scopes arrive.
+/// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the
+/// daemon's socket and its scope on standard input. `run` gets that socket, the scope, and the
+/// channel on which further scopes arrive.
 ///
-/// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
-/// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
+/// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and
+/// then closes the channel. systemd's watchdog sends `SIGABRT` to all processes; then guard and
+/// forwarder have to clean up. `abort` still works.
 pub(crate) fn run_as(
     role: Role,
     capabilities: CapabilitySet,
     run: impl FnOnce(OwnedFd, Scope, Channel) -> io::Result<()>,
 ) -> ExitCode {
-    ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+    ignore(&[
+        libc::SIGABRT,
+        libc::SIGTERM,
+        libc::SIGINT,
+        libc::SIGHUP,
+        libc::SIGUSR2,
+        libc::SIGPIPE,
+    ]);
     let start = || {
         let mut launcher = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         let Received::Messages(mut ids, Some(socket)) = launcher.receive()? else {
             return Err(io::Error::other("it has no connection to a daemon"));
         };
         if let Err(error) = privileges::confine(ids.pop().flatten(), capabilities) {
-            log::warn(format!("the {} keeps more privileges than it needs: {error}", role.command()));
+            log::warn(format!(
+                "the {} keeps more privileges than it needs: {error}",
+                role.command()
+            ));
         }
         let mut scope = Scope::default();
         scope.update(&mut launcher)?;
-        // The daemon waits for the end of this socket, so it has to outlast all that `run` has opened.
+        // The daemon waits for the end of this socket, so it has to outlast all that `run` has
+        // opened.
         run(socket.try_clone()?, scope, launcher)
     };
-    let outcome =
-        start().map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));
+    let outcome = start()
+        .map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));
     outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
@@ -315,7 +366,9 @@ mod tests {
 
     fn next_request(process: &mut Channel) -> Request {
         rustix::event::poll(&mut [PollFd::new(process, PollFlags::IN)], None).unwrap();
-        let Ok(Received::Messages(mut requests, _)) = process.receive() else { panic!("no request") };
+        let Ok(Received::Messages(mut requests, _)) = process.receive() else {
+            panic!("no request")
+        };
         requests.remove(0)
     }
 
@@ -327,9 +380,15 @@ mod tests {
             let waiting = scope.spawn(|| launcher.working_files());
             assert!(matches!(next_request(&mut process), Request::WorkingFiles));
             launcher.kill(Role::Guard).unwrap();
-            assert!(matches!(next_request(&mut process), Request::Kill(Role::Guard)));
+            assert!(matches!(
+                next_request(&mut process),
+                Request::Kill(Role::Guard)
+            ));
             process.send(&Reply(Ok(())), None).unwrap();
-            assert!(matches!(waiting.join().unwrap(), Ok(None)), "the request has ended before its answer");
+            assert!(
+                matches!(waiting.join().unwrap(), Ok(None)),
+                "the request has ended before its answer"
+            );
         });
     }
 }

@@ -16,12 +16,14 @@ use rustix::thread::{
 use super::seccomp;
 use chinthe_config::files::is_mapped;
 
-/// The users of a daemon that root has started, if the configuration names none. The first one that exists is used.
+/// The users of a daemon that root has started, if the configuration names none. The first one that
+/// exists is used.
 const USERS: [&str; 2] = ["chinthe", "nobody"];
 /// The id of the user `nobody` and of its group on most hosts. The kernel uses it, too.
 const NOBODY: u32 = 65_534;
 
-/// The user that the daemon becomes after its start. `None` if root has not started it: then it keeps its user.
+/// The user that the daemon becomes after its start. `None` if root has not started it: then it
+/// keeps its user.
 #[derive(Debug, Clone, Default)]
 pub struct User(Option<Ids>);
 
@@ -42,13 +44,17 @@ impl Ids {
             name: user.name,
             user: Uid::from_raw(user.uid.as_raw()),
             group: Gid::from_raw(group.as_raw()),
-            groups: groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect(),
+            groups: groups
+                .into_iter()
+                .map(|group| Gid::from_raw(group.as_raw()))
+                .collect(),
         })
     }
 }
 
 impl User {
-    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists. A missing user is an error.
+    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists. A
+    /// missing user is an error.
     pub fn find(name: Option<&str>) -> io::Result<Self> {
         if !geteuid().is_root() {
             return Ok(Self(None));
@@ -63,23 +69,31 @@ impl User {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// The user of a systemd unit with `User`, `Group` and `SupplementaryGroups`. Each is a name or a number.
+    /// The user of a systemd unit with `User`, `Group` and `SupplementaryGroups`. Each is a name or
+    /// a number.
     pub fn with_groups<'a>(
         name: &str,
         group: Option<&str>,
         further: impl Iterator<Item = &'a str>,
     ) -> io::Result<Self> {
-        let missing =
-            |kind, name| io::Error::new(io::ErrorKind::NotFound, format!("there is no {kind} `{name}`"));
+        let missing = |kind, name| {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("there is no {kind} `{name}`"),
+            )
+        };
         let find_group = |name: &str| -> io::Result<nix::unistd::Gid> {
             match name.parse::<u32>() {
                 Ok(id) => Ok(id.into()),
-                Err(_) => Ok(Group::from_name(name)?.ok_or_else(|| missing("group", name.to_owned()))?.gid),
+                Err(_) => Ok(Group::from_name(name)?
+                    .ok_or_else(|| missing("group", name.to_owned()))?
+                    .gid),
             }
         };
-        let user = name
-            .parse::<u32>()
-            .map_or_else(|_| SystemUser::from_name(name), |id| SystemUser::from_uid(id.into()))?;
+        let user = name.parse::<u32>().map_or_else(
+            |_| SystemUser::from_name(name),
+            |id| SystemUser::from_uid(id.into()),
+        )?;
         let user = user.ok_or_else(|| missing("user", name.to_owned()))?;
         let mut ids = Ids::of(user, group.map(find_group).transpose()?)?;
         for name in further {
@@ -95,14 +109,20 @@ impl User {
 
     /// The ids of user and group, if the daemon changes its user.
     pub fn ids(&self) -> Option<(u32, u32)> {
-        self.0.as_ref().map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
+        self.0
+            .as_ref()
+            .map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
     }
 
     /// The file itself or a folder above it, if it belongs to this user and the user is not root.
     pub fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
         let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;
         let is_owned = |path: &&Path| path.metadata().is_ok_and(|file| file.uid() == user);
-        file.canonicalize().ok()?.ancestors().find(is_owned).map(Path::to_owned)
+        file.canonicalize()
+            .ok()?
+            .ancestors()
+            .find(is_owned)
+            .map(Path::to_owned)
     }
 
     /// Takes all privileges from the calling thread and from those that it starts later.
@@ -111,37 +131,49 @@ impl User {
         seccomp::restrict_daemon()
     }
 
-    /// Runs `action` in a thread without privileges. The threads that `action` starts have none either.
+    /// Runs `action` in a thread without privileges. The threads that `action` starts have none
+    /// either.
     pub fn run<T: Send>(&self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
         let run = || self.drop_privileges().map(|()| action());
         thread::scope(|scope| {
             let thread = thread::Builder::new().spawn_scoped(scope, run)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
     fn change(&self) -> io::Result<()> {
-        self.0.as_ref().map_or(Ok(()), |ids| change_ids(ids.user, ids.group, &ids.groups))
+        self.0
+            .as_ref()
+            .map_or(Ok(()), |ids| change_ids(ids.user, ids.group, &ids.groups))
     }
 }
 
-/// Whether a guard of the same program file would have its capabilities. A copy of a file loses those of `setcap`.
+/// Whether a guard of the same program file would have its capabilities. A copy of a file loses
+/// those of `setcap`.
 pub fn can_change_network() -> bool {
-    capabilities(None)
-        .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW))
+    capabilities(None).is_ok_and(|sets| {
+        sets.effective
+            .contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW)
+    })
 }
 
-/// The ids of user and group for guard and forwarder. `None` if they keep those of the launcher, which is not the host's
-/// root. The option `user` doesn't count, because it may name root.
+/// The ids of user and group for guard and forwarder. `None` if they keep those of the launcher,
+/// which is not the host's root. The option `user` doesn't count, because it may name root.
 pub(super) fn helper_ids() -> Option<(u32, u32)> {
-    User::find(None).map_or(is_mapped(NOBODY).then_some((NOBODY, NOBODY)), |user| user.ids())
+    User::find(None).map_or(is_mapped(NOBODY).then_some((NOBODY, NOBODY)), |user| {
+        user.ids()
+    })
 }
 
-/// Confines the only thread of a guard or a forwarder: it gets the user and the group of `ids`, only the capabilities
-/// `kept`, and a seccomp filter. If one step fails, the others still apply.
+/// Confines the only thread of a guard or a forwarder: it gets the user and the group of `ids`,
+/// only the capabilities `kept`, and a seccomp filter. If one step fails, the others still apply.
 pub(super) fn confine(ids: Option<(u32, u32)>, kept: CapabilitySet) -> io::Result<()> {
     let change_user = || {
-        let Some((user, group)) = ids else { return Ok(()) };
+        let Some((user, group)) = ids else {
+            return Ok(());
+        };
         set_keep_capabilities(true)?;
         change_ids(Uid::from_raw(user), Gid::from_raw(group), &[])
     };
@@ -156,9 +188,12 @@ fn change_ids(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
     Ok(set_thread_res_uid(user, user, user)?)
 }
 
-/// Takes all capabilities except `kept` from the calling thread and from those that it starts later. They can't get
-/// others back, not even with a program that belongs to root.
-fn keep_capabilities(kept: CapabilitySet, change_user: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+/// Takes all capabilities except `kept` from the calling thread and from those that it starts
+/// later. They can't get others back, not even with a program that belongs to root.
+fn keep_capabilities(
+    kept: CapabilitySet,
+    change_user: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     let now = capabilities(None)?;
     if now.effective.contains(CapabilitySet::SETPCAP) {
         for dropped in CapabilitySet::all().difference(kept).iter() {
@@ -170,7 +205,11 @@ fn keep_capabilities(kept: CapabilitySet, change_user: impl FnOnce() -> io::Resu
     // Fails on kernels without ambient capabilities.
     let _ = clear_ambient_capability_set();
     let kept = kept & capabilities(None)?.permitted;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    let sets = CapabilitySets {
+        effective: kept,
+        permitted: kept,
+        inheritable: CapabilitySet::empty(),
+    };
     set_capabilities(None, sets)?;
     Ok(set_no_new_privs(true)?)
 }
@@ -181,12 +220,22 @@ mod tests {
 
     #[test]
     fn threads_without_privileges_have_no_capabilities_and_get_none() {
-        let status =
-            User::default().run(|| std::fs::read_to_string("/proc/thread-self/status")).unwrap().unwrap();
-        let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let status = User::default()
+            .run(|| std::fs::read_to_string("/proc/thread-self/status"))
+            .unwrap()
+            .unwrap();
+        let value = |name: &str| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
         for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"] {
             assert_eq!(value(set), Some("0000000000000000"), "{set}");
         }
-        assert_eq!((value("NoNewPrivs:"), value("Seccomp:")), (Some("1"), Some("2")));
+        assert_eq!(
+            (value("NoNewPrivs:"), value("Seccomp:")),
+            (Some("1"), Some("2"))
+        );
     }
 }

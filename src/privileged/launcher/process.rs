@@ -1,4 +1,5 @@
-//! The launcher's own process: it starts the daemon, replaces one that was killed, and carries out the daemon's requests.
+//! The launcher's own process: it starts the daemon, replaces one that was killed, and carries out
+//! the daemon's requests.
 
 use std::env;
 use std::fs::File;
@@ -37,17 +38,22 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// So many guards can run at once, and as many forwarders. All but the last one are about to end.
 const MAX_HELPERS: usize = 8;
 
-/// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the arguments of this process, which is
-/// `chinthe run …`. `config` is the configuration file in them.
+/// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the
+/// arguments of this process, which is `chinthe run …`. `config` is the configuration file in them.
 pub fn main(config: PathBuf) -> ExitCode {
-    // All child processes inherit this. Tools for logs send the first signal; a log that exceeds `ulimit -f` causes the second.
+    // All child processes inherit this. Tools for logs send the first signal; a log that exceeds
+    // `ulimit -f` causes the second.
     ignore(&[libc::SIGUSR1, libc::SIGXFSZ]);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let run = |runtime: tokio::runtime::Runtime| {
         runtime.block_on(async { LauncherProcess::new(config)?.run().await })
     };
     runtime.and_then(run).unwrap_or_else(|error| {
-        log::error(format!("can't start the daemon: {error}\nhint: see `ulimit -n` and `ulimit -u`"));
+        log::error(format!(
+            "can't start the daemon: {error}\nhint: see `ulimit -n` and `ulimit -u`"
+        ));
         ExitCode::from(2)
     })
 }
@@ -60,14 +66,16 @@ struct LauncherProcess {
     helpers: Helpers,
     /// The user and the group of guard and forwarder.
     helper_ids: Option<(u32, u32)>,
-    /// The channel on which the latest forwarder gets the scope of each reload. A guard is replaced instead.
+    /// The channel on which the latest forwarder gets the scope of each reload. A guard is replaced
+    /// instead.
     forwarder: Option<Channel>,
     /// The listeners that the rules of the ring need, for each IP version.
     decoys: Vec<OwnedFd>,
     /// The program of the daemon.
     program: Program,
     installed: PathBuf,
-    /// A daemon that prepares itself to replace the running one, and its program if that is another one.
+    /// A daemon that prepares itself to replace the running one, and its program if that is another
+    /// one.
     new_daemon: Option<(Daemon, Option<Program>)>,
     /// An operator stops the node.
     is_stopping: bool,
@@ -90,12 +98,17 @@ impl Daemon {
         }
         let channel = async_socket(channel)?;
         Ok(Self {
-            process: Child::start(program.command("daemon", socket).args(env::args_os().skip(2)))?,
+            process: Child::start(
+                program
+                    .command("daemon", socket)
+                    .args(env::args_os().skip(2)),
+            )?,
             channel,
         })
     }
 
-    /// Each request has a packet of its own. Waits forever if the daemon has closed the connection, or sent something else.
+    /// Each request has a packet of its own. Waits forever if the daemon has closed the connection,
+    /// or sent something else.
     async fn next_request(&mut self) -> io::Result<(Request, Option<OwnedFd>)> {
         loop {
             match self.channel.get_mut().receive() {
@@ -136,21 +149,29 @@ impl LauncherProcess {
         let mut inherited = self.inherit_children()?;
         loop {
             let started_at = Instant::now();
-            let mut daemon = inherited.take().map_or_else(|| Daemon::start(&self.program, None), Ok)?;
+            let mut daemon = inherited
+                .take()
+                .map_or_else(|| Daemon::start(&self.program, None), Ok)?;
             let status = self.supervise(&mut daemon).await?;
             drop(daemon);
             let was_short = started_at.elapsed() < SHORT_LIFE;
             self.new_daemon = None;
             self.helpers.await_end().await;
-            // The node has run with these files. What is missing on the host, such as an address or a port, may come back.
-            if let Some(code) = status.exit_status().filter(|code| *code == 0 || !self.is_recovering) {
+            // The node has run with these files. What is missing on the host, such as an address or
+            // a port, may come back.
+            if let Some(code) = status
+                .exit_status()
+                .filter(|code| *code == 0 || !self.is_recovering)
+            {
                 return Ok(ExitCode::from(code as u8));
             }
             if self.is_stopping {
                 return Ok(ExitCode::SUCCESS);
             }
             if let Some(signal) = status.terminating_signal() {
-                log::error(format!("the daemon was killed by signal {signal}; another one starts"));
+                log::error(format!(
+                    "the daemon was killed by signal {signal}; another one starts"
+                ));
             }
             self.is_recovering = self.files.working().is_some();
             if was_short && self.is_stopped_within(RESTART_PAUSE).await {
@@ -195,16 +216,20 @@ impl LauncherProcess {
         }
     }
 
-    /// Starts a guard or a forwarder. Refuses the daemon roles: such a process would read its configuration,
-    /// including `user`, from `socket`, which the requesting daemon controls.
+    /// Starts a guard or a forwarder. Refuses the daemon roles: such a process would read its
+    /// configuration, including `user`, from `socket`, which the requesting daemon controls.
     fn start_helper(&mut self, role: Role, socket: Option<OwnedFd>) -> io::Result<()> {
-        if !matches!(role, Role::Guard | Role::Forwarder) || self.helpers.count(role) >= MAX_HELPERS {
+        if !matches!(role, Role::Guard | Role::Forwarder) || self.helpers.count(role) >= MAX_HELPERS
+        {
             return Err(denied());
         }
         let (channel, input) = Channel::pair()?;
         channel.send(&self.helper_ids, Some(only_unix(socket)?.as_fd()))?;
         self.send_scope(&channel)?;
-        self.helpers.add(role, Child::start(&mut self.program.command(role.command(), input))?);
+        self.helpers.add(
+            role,
+            Child::start(&mut self.program.command(role.command(), input))?,
+        );
         if role == Role::Forwarder {
             self.forwarder = Some(channel);
         }
@@ -212,7 +237,10 @@ impl LauncherProcess {
     }
 
     fn send_scope(&self, helper: &Channel) -> io::Result<()> {
-        helper.send(&Reply(Ok(())), Some(to_memory_file(&Scope::of(self.files.configs()))?.as_fd()))
+        helper.send(
+            &Reply(Ok(())),
+            Some(to_memory_file(&Scope::of(self.files.configs()))?.as_fd()),
+        )
     }
 
     fn read_files(&mut self) -> io::Result<File> {
@@ -227,7 +255,10 @@ impl LauncherProcess {
     fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
         let old_daemon = Some(only_unix(old_daemon)?);
         self.helpers.kill(Role::NewDaemon);
-        let program = upgrade.then(|| File::open(&self.installed)).transpose()?.map(Program::Opened);
+        let program = upgrade
+            .then(|| File::open(&self.installed))
+            .transpose()?
+            .map(Program::Opened);
         let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
         self.helpers.add(Role::NewDaemon, daemon.process);
         self.new_daemon = Some((daemon, program));
@@ -236,13 +267,21 @@ impl LauncherProcess {
         Ok(())
     }
 
-    fn carry_out_for_new_daemon(&mut self, request: Request, attached: Option<OwnedFd>, daemon: &mut Daemon) {
-        let Some((new, program)) = self.new_daemon.take() else { return };
+    fn carry_out_for_new_daemon(
+        &mut self,
+        request: Request,
+        attached: Option<OwnedFd>,
+        daemon: &mut Daemon,
+    ) {
+        let Some((new, program)) = self.new_daemon.take() else {
+            return;
+        };
         if !matches!(request, Request::TakeOver) {
             self.carry_out(request, attached, new.channel.get_ref());
             self.new_daemon = Some((new, program));
         } else if self.helpers.remove(new.process) {
-            self.helpers.add(Role::OldDaemon, std::mem::replace(daemon, new).process);
+            self.helpers
+                .add(Role::OldDaemon, std::mem::replace(daemon, new).process);
             if let Some(program) = program {
                 self.program = program;
             }
@@ -262,17 +301,30 @@ impl LauncherProcess {
         }
         let execute = || -> io::Result<()> {
             let children = serde_json::to_string(&(daemon.process, &self.helpers))?;
-            let mut command = self.program.command("run", daemon.channel.as_fd().try_clone_to_owned()?);
+            let mut command = self
+                .program
+                .command("run", daemon.channel.as_fd().try_clone_to_owned()?);
             let files = to_memory_file(&self.files)?;
             fcntl_setfd(&files, FdFlags::empty())?;
             command.env(FILES, files.as_raw_fd().to_string());
             // These copies stay open in the new program.
-            let decoys = self.decoys.iter().map(rustix::io::dup).collect::<Result<Vec<_>, _>>()?;
+            let decoys = self
+                .decoys
+                .iter()
+                .map(rustix::io::dup)
+                .collect::<Result<Vec<_>, _>>()?;
             command.env(
                 DECOYS,
-                decoys.iter().map(|decoy| format!("{} ", decoy.as_raw_fd())).collect::<String>(),
+                decoys
+                    .iter()
+                    .map(|decoy| format!("{} ", decoy.as_raw_fd()))
+                    .collect::<String>(),
             );
-            Err(command.arg0(&self.installed).args(env::args_os().skip(2)).env(CHILDREN, children).exec())
+            Err(command
+                .arg0(&self.installed)
+                .args(env::args_os().skip(2))
+                .env(CHILDREN, children)
+                .exec())
         };
         if matches!(self.program, Program::Opened(_))
             && !self.is_stopping
@@ -283,16 +335,24 @@ impl LauncherProcess {
         block_signals(false);
     }
 
-    /// Continues after [`upgrade`](Self::upgrade). Returns the running daemon; `None` at an ordinary start.
+    /// Continues after [`upgrade`](Self::upgrade). Returns the running daemon; `None` at an
+    /// ordinary start.
     fn inherit_children(&mut self) -> io::Result<Option<Daemon>> {
-        let Ok(children) = env::var(CHILDREN) else { return Ok(None) };
+        let Ok(children) = env::var(CHILDREN) else {
+            return Ok(None);
+        };
         let process;
         (process, self.helpers) = serde_json::from_str(&children)?;
         // Without them the launcher reads the files again when the daemon names its own.
-        let files = inherit(FILES).pop().and_then(|file| from_memory_file(file.into()).ok());
+        let files = inherit(FILES)
+            .pop()
+            .and_then(|file| from_memory_file(file.into()).ok());
         self.files = files.unwrap_or_default();
         let channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
-        Ok(Some(Daemon { process, channel: async_socket(channel)? }))
+        Ok(Some(Daemon {
+            process,
+            channel: async_socket(channel)?,
+        }))
     }
 
     fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
@@ -306,7 +366,10 @@ impl LauncherProcess {
             }
             Request::StartNewDaemon { upgrade } => {
                 if let Err(error) = self.start_new_daemon(upgrade, attached) {
-                    log::error(format!("can't start `{}`: {error}", self.installed.display()));
+                    log::error(format!(
+                        "can't start `{}`: {error}",
+                        self.installed.display()
+                    ));
                 }
                 return;
             }
@@ -332,13 +395,14 @@ impl LauncherProcess {
         let socket = socket.ok_or_else(denied)?;
         let protocol = socket_protocol(&socket)?.map(|protocol| protocol.as_raw().get());
         let services = self.files.configs().flat_map(|config| &config.services);
-        let mut services = services.filter(|service| protocol == Some(service.transport.number().into()));
+        let mut services =
+            services.filter(|service| protocol == Some(service.transport.number().into()));
         if !services.any(|service| service.listeners.contains(&address)) {
             return Err(denied());
         }
         rustix::net::bind(&socket, &address)?;
-        // Only now: with this option the daemon could bind the socket to any machine's address. A node without the
-        // privilege has no VIP.
+        // Only now: with this option the daemon could bind the socket to any machine's address. A
+        // node without the privilege has no VIP.
         let _ = super::make_transparent(socket.as_fd());
         Ok(())
     }
@@ -346,10 +410,21 @@ impl LauncherProcess {
     /// The daemon gets a raw socket only while the configuration file has `vrrp` for the VIP.
     fn open_vrrp(&self, name: &str) -> io::Result<OwnedFd> {
         let vips = self.files.configs().flat_map(|config| &config.vips);
-        let vrrp =
-            vips.filter(|vip| vip.name == name).find_map(|vip| vip.vrrp.as_ref()).ok_or_else(denied)?;
-        let domain = if vrrp.is_ipv6() { Domain::IPV6 } else { Domain::IPV4 };
-        Ok(Socket::new(domain, Type::RAW.nonblocking(), Some(i32::from(vrrp::PROTOCOL).into()))?.into())
+        let vrrp = vips
+            .filter(|vip| vip.name == name)
+            .find_map(|vip| vip.vrrp.as_ref())
+            .ok_or_else(denied)?;
+        let domain = if vrrp.is_ipv6() {
+            Domain::IPV6
+        } else {
+            Domain::IPV4
+        };
+        Ok(Socket::new(
+            domain,
+            Type::RAW.nonblocking(),
+            Some(i32::from(vrrp::PROTOCOL).into()),
+        )?
+        .into())
     }
 
     fn keep_files(&mut self, digest: FilesDigest) {
@@ -362,18 +437,28 @@ impl LauncherProcess {
     }
 
     async fn is_stopped_within(&mut self, pause: Duration) -> bool {
-        timeout(pause, async { while self.signals.next().await != Signal::TERM {} }).await.is_ok()
+        timeout(pause, async {
+            while self.signals.next().await != Signal::TERM {}
+        })
+        .await
+        .is_ok()
     }
 }
 
-/// The descriptors whose numbers this process has put into a variable before its upgrade. Each variable must be read only once.
+/// The descriptors whose numbers this process has put into a variable before its upgrade. Each
+/// variable must be read only once.
 #[allow(unsafe_code)]
 fn inherit(variable: &str) -> Vec<OwnedFd> {
     let numbers = env::var(variable).unwrap_or_default();
-    let numbers = numbers.split(' ').filter_map(|number| number.parse::<RawFd>().ok());
-    let open = numbers.filter(|number| std::fs::read_link(format!("/proc/self/fd/{number}")).is_ok());
-    // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for this function alone.
-    open.map(|number| unsafe { OwnedFd::from_raw_fd(number) }).collect()
+    let numbers = numbers
+        .split(' ')
+        .filter_map(|number| number.parse::<RawFd>().ok());
+    let open =
+        numbers.filter(|number| std::fs::read_link(format!("/proc/self/fd/{number}")).is_ok());
+    // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for
+    // this function alone.
+    open.map(|number| unsafe { OwnedFd::from_raw_fd(number) })
+        .collect()
 }
 
 /// Opens the listeners at [`decoy_address`], unless this process had them before its upgrade.
@@ -388,7 +473,9 @@ fn open_decoys() -> Vec<OwnedFd> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).ok()?;
         super::make_transparent(socket.as_fd()).ok()?;
         // Other instances in this network namespace have the same address.
-        let result = socket.set_reuse_port(true).and_then(|()| socket.bind(&address.into()));
+        let result = socket
+            .set_reuse_port(true)
+            .and_then(|()| socket.bind(&address.into()));
         if let Err(error) = result.and_then(|()| socket.listen(0)) {
             log::warn(format!(
                 "a move ends the connections of other programs: can't listen at {address}: {error}"
@@ -396,12 +483,19 @@ fn open_decoys() -> Vec<OwnedFd> {
         }
         Some(socket.into())
     };
-    Version::ALL.map(decoy_address).into_iter().filter_map(open).collect()
+    Version::ALL
+        .map(decoy_address)
+        .into_iter()
+        .filter_map(open)
+        .collect()
 }
 
-/// A privileged process writes to the daemon's socket. If that were a netlink socket, the kernel would obey the bytes.
+/// A privileged process writes to the daemon's socket. If that were a netlink socket, the kernel
+/// would obey the bytes.
 fn only_unix(socket: Option<OwnedFd>) -> io::Result<OwnedFd> {
-    socket.filter(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX)).ok_or_else(denied)
+    socket
+        .filter(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX))
+        .ok_or_else(denied)
 }
 
 fn denied() -> io::Error {

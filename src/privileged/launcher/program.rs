@@ -11,19 +11,22 @@ use std::process::{Command, Stdio};
 
 /// The variable in which a launcher passes its child processes to the program that it becomes.
 pub(super) const CHILDREN: &str = "CHINTHE_LAUNCHER_CHILDREN";
-/// The variable with the number of the descriptor in which it passes its copies of the configuration.
+/// The variable with the number of the descriptor in which it passes its copies of the
+/// configuration.
 pub(super) const FILES: &str = "CHINTHE_LAUNCHER_FILES";
 /// The variable with the numbers of the decoys' descriptors.
 pub(super) const DECOYS: &str = "CHINTHE_LAUNCHER_DECOYS";
 
-/// The file from which processes are started. It stays the same even if an update replaces the installed one.
+/// The file from which processes are started. It stays the same even if an update replaces the
+/// installed one.
 pub(super) enum Program {
     /// The launcher's own program.
     Running,
     Opened(File),
 }
 
-/// Where updates install the program: the path by which it was started. That can be a link that leads elsewhere later.
+/// Where updates install the program: the path by which it was started. That can be a link that
+/// leads elsewhere later.
 pub(super) fn installed_path() -> io::Result<PathBuf> {
     let started_as = env::args_os().next().map(PathBuf::from);
     match started_as.filter(|path| path.components().count() > 1 && path.is_file()) {
@@ -48,7 +51,8 @@ impl Program {
     /// A command for a process whose standard input is `socket`.
     pub(super) fn command(&self, role: &str, socket: OwnedFd) -> Command {
         let mut command = Command::new(self.path());
-        // Libraries print some errors to standard output, and would block or panic with a log that can't be written.
+        // Libraries print some errors to standard output, and would block or panic with a log that
+        // can't be written.
         command
             .arg0("chinthe")
             .arg(role)
@@ -61,11 +65,17 @@ impl Program {
     }
 }
 
-/// While the launcher becomes another program it has no handlers, and these signals would kill it. Blocked ones wait.
+/// While the launcher becomes another program it has no handlers, and these signals would kill it.
+/// Blocked ones wait.
 #[allow(unsafe_code)]
 pub(super) fn block_signals(is_blocked: bool) {
-    let change = if is_blocked { libc::SIG_BLOCK } else { libc::SIG_UNBLOCK };
-    // SAFETY: zeros are a valid, empty set. It lives as long as the calls, which access nothing else.
+    let change = if is_blocked {
+        libc::SIG_BLOCK
+    } else {
+        libc::SIG_UNBLOCK
+    };
+    // SAFETY: zeros are a valid, empty set. It lives as long as the calls, which access nothing
+    // else.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2] {

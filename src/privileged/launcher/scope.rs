@@ -1,7 +1,8 @@
 //! What the configuration names, and so what guard and forwarder may put into the kernel.
 //!
-//! The daemon talks to strangers, so it may have been taken over. Guard and forwarder compare its orders with a
-//! *scope*, which they get from the launcher on a socket that the daemon doesn't have.
+//! The daemon talks to strangers, so it may have been taken over. Guard and forwarder compare its
+//! orders with a *scope*, which they get from the launcher on a socket that the daemon doesn't
+//! have.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,7 +15,8 @@ use super::channel::{Channel, Received};
 use super::files::from_memory_file;
 use chinthe_config::{Config, Endpoint, Forward, Route, SharedPort, SpreadPorts};
 
-/// One thing that a configuration names. During an upgrade the launcher is an older version, so variants stay.
+/// One thing that a configuration names. During an upgrade the launcher is an older version, so
+/// variants stay.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Named {
     /// The interface of a VIP, on any node.
@@ -48,25 +50,47 @@ impl Scope {
     fn add(&mut self, config: &Config) {
         for vip in &config.vips {
             let addresses = || vip.addresses.iter().map(|address| address.ip);
-            for interface in vip.interface.default.iter().chain(vip.interface.nodes.values()) {
+            for interface in vip
+                .interface
+                .default
+                .iter()
+                .chain(vip.interface.nodes.values())
+            {
                 self.0.insert(Named::Interface(interface.clone()));
-                self.0.extend(addresses().map(|address| Named::VipOnInterface(address, interface.clone())));
+                self.0.extend(
+                    addresses().map(|address| Named::VipOnInterface(address, interface.clone())),
+                );
             }
             self.0.extend(addresses().map(Named::Vip));
-            let subnets = vip.addresses.iter().filter_map(chinthe_config::VipAddress::subnet);
-            self.0.extend(subnets.map(|(address, prefix)| Named::Subnet(address, prefix)));
+            let subnets = vip
+                .addresses
+                .iter()
+                .filter_map(chinthe_config::VipAddress::subnet);
+            self.0
+                .extend(subnets.map(|(address, prefix)| Named::Subnet(address, prefix)));
             self.0.extend(vip.routes.iter().copied().map(Named::Route));
         }
-        self.0.extend(config.spread_ports().into_iter().map(Named::SpreadPorts));
+        self.0
+            .extend(config.spread_ports().into_iter().map(Named::SpreadPorts));
         for service in &config.services {
-            self.0.extend(service.shared_ports.iter().copied().map(Named::SharedPort));
-            for &listen in service.listen.iter().filter(|_| service.forward == Forward::Kernel) {
+            self.0
+                .extend(service.shared_ports.iter().copied().map(Named::SharedPort));
+            for &listen in service
+                .listen
+                .iter()
+                .filter(|_| service.forward == Forward::Kernel)
+            {
                 self.0.insert(Named::Forwarded(listen));
-                self.0.extend(service.backends.iter().map(|backend| match backend.address {
-                    Endpoint::Address(address) => Named::Backend(listen, address),
-                    Endpoint::Name(_, port) => Named::DnsBackend(listen, Some(port)),
-                    Endpoint::Service(_) => Named::DnsBackend(listen, None),
-                }));
+                self.0.extend(
+                    service
+                        .backends
+                        .iter()
+                        .map(|backend| match backend.address {
+                            Endpoint::Address(address) => Named::Backend(listen, address),
+                            Endpoint::Name(_, port) => Named::DnsBackend(listen, Some(port)),
+                            Endpoint::Service(_) => Named::DnsBackend(listen, None),
+                        }),
+                );
             }
         }
     }
@@ -86,7 +110,9 @@ impl Scope {
     /// Fails with a message for the operator unless the scope has all of these.
     pub(crate) fn check(&self, needed: impl IntoIterator<Item = Named>) -> Result<(), String> {
         let missing = needed.into_iter().find(|named| !self.has(named));
-        missing.map_or(Ok(()), |named| Err(format!("the configuration does not name {named:?}")))
+        missing.map_or(Ok(()), |named| {
+            Err(format!("the configuration does not name {named:?}"))
+        })
     }
 }
 

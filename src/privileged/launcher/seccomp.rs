@@ -1,16 +1,18 @@
 //! The seccomp filters: which system calls each process may make after its start.
 //!
-//! A refused call returns an error and kills nothing. A new libc may try calls that these lists don't have, and that
-//! must not take a VIP down.
+//! A refused call returns an error and kills nothing. A new libc may try calls that these lists
+//! don't have, and that must not take a VIP down.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
 };
 
-/// The system calls that no thread of the daemon needs after the start. An attacker could use them to attack the kernel or other processes.
+/// The system calls that no thread of the daemon needs after the start. An attacker could use them
+/// to attack the kernel or other processes.
 const REFUSED_CALLS: [i64; 31] = [
     libc::SYS_acct,
     libc::SYS_add_key,
@@ -113,30 +115,51 @@ const HELPER_CALLS: &[i64] = &[
 pub(super) fn restrict_daemon() -> io::Result<()> {
     // The log may be root's terminal, and `TIOCSTI` would type commands into it.
     let typing = (libc::SYS_ioctl, 1, SeccompCmpOp::Eq, libc::TIOCSTI as u32);
-    apply(&REFUSED_CALLS, &[typing], SeccompAction::Errno(libc::EPERM as u32), SeccompAction::Allow)
+    apply(
+        &REFUSED_CALLS,
+        &[typing],
+        SeccompAction::Errno(libc::EPERM as u32),
+        SeccompAction::Allow,
+    )
 }
 
-/// Allows the calling thread, and those that it starts later, only what guard and forwarder need. They can't start a
-/// program, trace a process or write a file. With `ENOSYS` a libc falls back to an older call, as from `clone3` to
-/// `clone`.
+/// Allows the calling thread, and those that it starts later, only what guard and forwarder need.
+/// They can't start a program, trace a process or write a file. With `ENOSYS` a libc falls back to
+/// an older call, as from `clone3` to `clone`.
 pub(super) fn restrict_helper() -> io::Result<()> {
-    let writing = || SeccompCmpOp::MaskedEq((libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC) as u64);
+    let writing =
+        || SeccompCmpOp::MaskedEq((libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC) as u64);
     let thread = libc::CLONE_THREAD as u32;
     let conditional = [
         (libc::SYS_openat, 2, writing(), 0),
         #[cfg(target_arch = "x86_64")]
         (libc::SYS_open, 1, writing(), 0),
-        (libc::SYS_clone, 0, SeccompCmpOp::MaskedEq(thread.into()), thread),
+        (
+            libc::SYS_clone,
+            0,
+            SeccompCmpOp::MaskedEq(thread.into()),
+            thread,
+        ),
         // Programs behind Unix sockets, such as Docker, would start programs for them.
         (libc::SYS_socket, 0, SeccompCmpOp::Ne, libc::AF_UNIX as u32),
         (libc::SYS_ioctl, 1, SeccompCmpOp::Eq, libc::FIONBIO as u32),
-        (libc::SYS_ioctl, 1, SeccompCmpOp::Eq, libc::SIOCGIFNAME as u32),
+        (
+            libc::SYS_ioctl,
+            1,
+            SeccompCmpOp::Eq,
+            libc::SIOCGIFNAME as u32,
+        ),
     ];
-    apply(HELPER_CALLS, &conditional, SeccompAction::Allow, SeccompAction::Errno(libc::ENOSYS as u32))
+    apply(
+        HELPER_CALLS,
+        &conditional,
+        SeccompAction::Allow,
+        SeccompAction::Errno(libc::ENOSYS as u32),
+    )
 }
 
-/// Installs a filter. The `calls` get the action `listed`. So do the `conditional` ones if the argument with that index
-/// passes the comparison.
+/// Installs a filter. The `calls` get the action `listed`. So do the `conditional` ones if the
+/// argument with that index passes the comparison.
 fn apply(
     calls: &[i64],
     conditional: &[(i64, u8, SeccompCmpOp, u32)],
@@ -144,11 +167,15 @@ fn apply(
     others: SeccompAction,
 ) -> io::Result<()> {
     let build = || -> Result<BpfProgram, seccompiler::BackendError> {
-        let mut rules: BTreeMap<i64, Vec<_>> = calls.iter().map(|call| (*call, Vec::new())).collect();
+        let mut rules: BTreeMap<i64, Vec<_>> =
+            calls.iter().map(|call| (*call, Vec::new())).collect();
         for (call, argument, comparison, value) in conditional.iter().cloned() {
             let condition =
                 SeccompCondition::new(argument, SeccompCmpArgLen::Dword, comparison, value.into())?;
-            rules.entry(call).or_default().push(SeccompRule::new(vec![condition])?);
+            rules
+                .entry(call)
+                .or_default()
+                .push(SeccompRule::new(vec![condition])?);
         }
         SeccompFilter::new(rules, others, listed, std::env::consts::ARCH.try_into()?)?.try_into()
     };
@@ -172,10 +199,17 @@ mod tests {
         fs::write(&path, "a").unwrap();
         let attempt = || {
             restrict_helper().unwrap();
-            assert_eq!(thread::scope(|scope| scope.spawn(|| fs::read(&path)).join()).unwrap().unwrap(), b"a");
+            assert_eq!(
+                thread::scope(|scope| scope.spawn(|| fs::read(&path)).join())
+                    .unwrap()
+                    .unwrap(),
+                b"a"
+            );
             [
                 Command::new("true").spawn().map(drop),
-                pidfd_open(getpid(), PidfdFlags::empty()).map(drop).map_err(io::Error::from),
+                pidfd_open(getpid(), PidfdFlags::empty())
+                    .map(drop)
+                    .map_err(io::Error::from),
                 File::options().append(true).open(&path).map(drop),
                 File::create(path.with_extension("new")).map(drop),
                 fs::rename(&path, path.with_extension("new")),

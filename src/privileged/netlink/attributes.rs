@@ -10,7 +10,8 @@ use super::{HEADER, NLM_F_REQUEST};
 
 /// The payload consists of attributes.
 const NLA_F_NESTED: u16 = 0x8000;
-/// The length of family, version and resource, which follow the netlink header in each message of the firewall.
+/// The length of family, version and resource, which follow the netlink header in each message of
+/// the firewall.
 pub(crate) const NETFILTER_HEADER: usize = 4;
 
 /// The attributes of a message, or of another attribute.
@@ -29,14 +30,17 @@ impl Attributes {
 
     /// Attributes that are numbers, each with its kind.
     pub(crate) fn of(numbers: &[(u16, u32)]) -> Self {
-        numbers.iter().fold(Self::new(), |all, (kind, number)| all.number(*kind, *number))
+        numbers.iter().fold(Self::new(), |all, (kind, number)| {
+            all.number(*kind, *number)
+        })
     }
 
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Self {
         // All payloads are short. The kernel refuses an attribute with a wrong length.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         // With room for a few more attributes: the renewal of the fence has several for every VIP.
-        self.0.reserve(payload.len() + if self.0.is_empty() { 48 } else { 4 });
+        self.0
+            .reserve(payload.len() + if self.0.is_empty() { 48 } else { 4 });
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(payload);
@@ -80,14 +84,19 @@ pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
         let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
         let payload = rest.get(4..length)?;
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([header[2], header[3]]) & !NLA_F_NESTED, payload))
+        Some((
+            u16::from_ne_bytes([header[2], header[3]]) & !NLA_F_NESTED,
+            payload,
+        ))
     });
     all.filter_map(move |(found, payload)| (found == kind).then_some(payload))
 }
 
 /// The first attribute of one kind, as a number.
 pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
-    Some(u32::from_be_bytes(*attributes(bytes, kind).next()?.first_chunk()?))
+    Some(u32::from_be_bytes(
+        *attributes(bytes, kind).next()?.first_chunk()?,
+    ))
 }
 
 /// One request of the firewall with its two headers. The kernel fills in the port.

@@ -11,7 +11,8 @@ use super::{attributes, number, open_socket, request_first};
 
 /// The families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
-/// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for long.
+/// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for
+/// long.
 const MAX_CHAINS: usize = 2000;
 const MAX_RULES: usize = 200;
 /// A problem in the status has room for few names.
@@ -26,35 +27,58 @@ struct Chain {
     drops_by_default: bool,
 }
 
-/// The chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has such a chain.
+/// The chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has
+/// such a chain.
 pub fn dropping_forwarded() -> io::Result<Vec<String>> {
-    let chains = chains()?.into_iter().filter(|chain| chain.hook == FORWARD && chain.drops_by_default);
+    let chains = chains()?
+        .into_iter()
+        .filter(|chain| chain.hook == FORWARD && chain.drops_by_default);
     Ok(chains.map(|chain| chain.text()).collect())
 }
 
-/// The first chains of other programs that drop or reject packets, by default or by one of their own rules.
+/// The first chains of other programs that drop or reject packets, by default or by one of their
+/// own rules.
 pub(crate) fn dropping() -> io::Result<Vec<String>> {
-    let chains = chains()?.into_iter().filter(|chain| !chain.table.starts_with("chinthe"));
+    let chains = chains()?
+        .into_iter()
+        .filter(|chain| !chain.table.starts_with("chinthe"));
     let dropping =
         chains.filter(|chain| chain.drops_by_default || chain.has_dropping_rule().unwrap_or(false));
     Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
 }
 
 fn chains() -> io::Result<Vec<Chain>> {
-    let reply = request_first(&open_socket(Some(NETFILTER), 0)?, &dump_chains(), MAX_CHAINS)?;
-    Ok(reply.accepted()?.iter().filter_map(|chain| Chain::read(chain)).collect())
+    let reply = request_first(
+        &open_socket(Some(NETFILTER), 0)?,
+        &dump_chains(),
+        MAX_CHAINS,
+    )?;
+    Ok(reply
+        .accepted()?
+        .iter()
+        .filter_map(|chain| Chain::read(chain))
+        .collect())
 }
 
 impl Chain {
     fn read(message: &[u8]) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
-        let hook = number(attributes(chain, NFTA_CHAIN_HOOK).next()?, NFTA_HOOK_HOOKNUM)?;
+        let hook = number(
+            attributes(chain, NFTA_CHAIN_HOOK).next()?,
+            NFTA_HOOK_HOOKNUM,
+        )?;
         let is_filter = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
             && text(chain, NFTA_CHAIN_TYPE)? == "filter";
         let (table, name) = (text(chain, NFTA_TABLE_NAME)?, text(chain, NFTA_CHAIN_NAME)?);
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
-        is_filter.then_some(Self { family, table, name, hook, drops_by_default })
+        is_filter.then_some(Self {
+            family,
+            table,
+            name,
+            hook,
+            drops_by_default,
+        })
     }
 
     fn text(&self) -> String {
@@ -63,7 +87,8 @@ impl Chain {
 
     fn has_dropping_rule(&self) -> io::Result<bool> {
         let dump = dump_rules(self.family, &self.table, &self.name);
-        let rules = request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()?;
+        let rules =
+            request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()?;
         let lists = rules
             .iter()
             .flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS));
@@ -82,12 +107,19 @@ fn drops(expression: &[u8]) -> Option<bool> {
         "target" => text(data, NFTA_TARGET_NAME)? == "REJECT",
         "immediate" => {
             let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
-            number(attributes(value, NFTA_DATA_VERDICT).next()?, NFTA_VERDICT_CODE)? == NF_DROP
+            number(
+                attributes(value, NFTA_DATA_VERDICT).next()?,
+                NFTA_VERDICT_CODE,
+            )? == NF_DROP
         }
         _ => false,
     })
 }
 
 fn text(bytes: &[u8], kind: u16) -> Option<String> {
-    Some(String::from_utf8_lossy(attributes(bytes, kind).next()?).trim_end_matches('\0').to_owned())
+    Some(
+        String::from_utf8_lossy(attributes(bytes, kind).next()?)
+            .trim_end_matches('\0')
+            .to_owned(),
+    )
 }

@@ -1,4 +1,5 @@
-//! Requests to the kernel over netlink: its socket, its messages, and the firewall's part of the protocol.
+//! Requests to the kernel over netlink: its socket, its messages, and the firewall's part of the
+//! protocol.
 //!
 //! ```text
 //!   | length 4 | type 2 | flags 2 | sequence 4 | port 4 |   header of each message, in the host's byte order
@@ -23,8 +24,8 @@ use rustix::net::sockopt::{
     socket_domain, socket_protocol,
 };
 use rustix::net::{
-    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, getsockname, recv, sendto,
-    socket_with,
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, getsockname,
+    recv, sendto, socket_with,
 };
 
 pub(crate) use self::attributes::{Attributes, attributes, message, number};
@@ -36,7 +37,8 @@ pub(crate) use rtnetlink::packet_core::{
 
 /// The size of a socket's buffer for the kernel's replys and events.
 const SOCKET_BUFFER: usize = 1 << 20;
-/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for 1000 addresses are one request.
+/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for
+/// 1000 addresses are one request.
 const REQUEST_BUFFER: usize = 4 << 20;
 /// The kernel never sends a larger packet.
 const MAX_PACKET: usize = 32 * 1024;
@@ -66,7 +68,10 @@ impl Reply {
     /// Adds a packet from the kernel.
     fn add(&mut self, packet: &[u8]) {
         for message in messages(packet) {
-            let code = message.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+            let code = message
+                .body
+                .first_chunk()
+                .map_or(0, |code| i32::from_ne_bytes(*code));
             match message.kind {
                 NLMSG_ERROR | NLMSG_DONE if code < 0 => {
                     self.refused.insert(message.sequence, code.wrapping_neg());
@@ -85,7 +90,12 @@ pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
 
 /// Like [`request`], but stops after about `limit` messages. Then the socket is of no further use.
 pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
-    sendto(socket, request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    sendto(
+        socket,
+        request,
+        SendFlags::empty(),
+        &SocketAddrNetlink::new(0, 0),
+    )?;
     let mut packet = vec![0; MAX_PACKET];
     let mut reply = Reply::default();
     // The whole answer is there already, or the kernel writes its next part when one is read.
@@ -107,10 +117,11 @@ pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> i
     }
 }
 
-/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps it and passes it to the next daemon, so
-/// that the tables outlast those processes.
+/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps
+/// it and passes it to the next daemon, so that the tables outlast those processes.
 ///
-/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that sends a request.
+/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that
+/// sends a request.
 pub struct SpareOwner(pub OwnedFd);
 
 impl SpareOwner {
@@ -122,7 +133,9 @@ impl SpareOwner {
 
 /// Prepares a socket of another process for [`request`]. Fails if it is no netfilter socket.
 pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
-    if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)? != Some(NETFILTER) {
+    if socket_domain(&socket)? != AddressFamily::NETLINK
+        || socket_protocol(&socket)? != Some(NETFILTER)
+    {
         return Err(Errno::PROTOTYPE.into());
     }
     // The other process may lack the privilege for this.
@@ -132,7 +145,8 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Passes all packets that have arrived to `handle`. Returns whether the kernel has dropped some, because there were too many.
+/// Passes all packets that have arrived to `handle`. Returns whether the kernel has dropped some,
+/// because there were too many.
 pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io::Result<bool> {
     let (mut packet, mut has_lost) = (vec![0; MAX_PACKET], false);
     loop {
@@ -151,11 +165,13 @@ pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
 
-/// Opens a socket that doesn't block. `groups` is a bit mask of the multicast groups that it receives.
+/// Opens a socket that doesn't block. `groups` is a bit mask of the multicast groups that it
+/// receives.
 pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
-    // Without privileges, and in a user namespace, the kernel reduces the values to those that it allows.
+    // Without privileges, and in a user namespace, the kernel reduces the values to those that it
+    // allows.
     if set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER).is_err() {
         set_socket_send_buffer_size(&socket, REQUEST_BUFFER)?;
     }
@@ -177,13 +193,19 @@ pub(crate) struct Message<'a> {
 
 /// The messages of a packet, up to the first incomplete one.
 pub(crate) fn messages(packet: &[u8]) -> impl Iterator<Item = Message<'_>> {
-    let number = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+    let number =
+        |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
     let mut rest = packet;
     std::iter::from_fn(move || {
         let length = number(rest, 0)? as usize;
         let body = rest.get(HEADER..length)?;
         let kind = u16::from_ne_bytes([rest[4], rest[5]]);
-        let message = Message { kind, sequence: number(rest, 8)?, port: number(rest, 12)?, body };
+        let message = Message {
+            kind,
+            sequence: number(rest, 8)?,
+            port: number(rest, 12)?,
+            body,
+        };
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     })
@@ -210,20 +232,44 @@ mod tests {
     #[test]
     fn an_answer_has_an_error_for_each_refused_message() {
         let result = |sequence, code: i32| {
-            from_kernel(NLMSG_ERROR, sequence, 0, &[&code.to_ne_bytes()[..], &[0; 16]].concat())
+            from_kernel(
+                NLMSG_ERROR,
+                sequence,
+                0,
+                &[&code.to_ne_bytes()[..], &[0; 16]].concat(),
+            )
         };
         let mut reply = Reply::default();
-        reply.add(&[result(2, -libc::ENOENT), result(3, -libc::ENODEV), result(4, 0)].concat());
+        reply.add(
+            &[
+                result(2, -libc::ENOENT),
+                result(3, -libc::ENODEV),
+                result(4, 0),
+            ]
+            .concat(),
+        );
         assert!(reply.is_acknowledged);
-        assert_eq!(reply.refused, BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)]));
-        assert_eq!(reply.accepted().expect_err("refused").raw_os_error(), Some(libc::ENOENT));
+        assert_eq!(
+            reply.refused,
+            BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)])
+        );
+        assert_eq!(
+            reply.accepted().expect_err("refused").raw_os_error(),
+            Some(libc::ENOENT)
+        );
     }
 
     #[test]
     fn the_content_of_an_reply_arrives_in_several_packets_before_its_end() {
         let mut reply = Reply::default();
         reply.add(&from_kernel(20, 0, 0, b"one "));
-        reply.add(&[from_kernel(20, 0, 0, b"two "), from_kernel(NLMSG_DONE, 0, 0, &[0; 4])].concat());
+        reply.add(
+            &[
+                from_kernel(20, 0, 0, b"two "),
+                from_kernel(NLMSG_DONE, 0, 0, &[0; 4]),
+            ]
+            .concat(),
+        );
         assert!(reply.is_acknowledged);
         assert_eq!(reply.accepted().expect("accepted").concat(), b"one two ");
     }

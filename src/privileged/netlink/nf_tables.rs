@@ -1,10 +1,13 @@
-//! The firewall `nf_tables`: changes as bytes, elements of sets, and the socket for the kernel's events.
+//! The firewall `nf_tables`: changes as bytes, elements of sets, and the socket for the kernel's
+//! events.
 //!
-//! nft(8) has to list all tables, and to read its own listing. So each rule has to be one that its language can express, in version
-//! 1.0.6: what a map returns is never the key of another search, and a set's key has the type of the expression that searches it.
+//! nft(8) has to list all tables, and to read its own listing. So each rule has to be one that its
+//! language can express, in version 1.0.6: what a map returns is never the key of another search,
+//! and a set's key has the type of the expression that searches it.
 //!
-//! Each table and each chain has a comment that says why it is there, and so has each surprising rule. Kernels before
-//! 5.10 keep only those of rules. `tests/e2e/network/rulesets` has the resulting nft text.
+//! Each table and each chain has a comment that says why it is there, and so has each surprising
+//! rule. Kernels before 5.10 keep only those of rules. `tests/e2e/network/rulesets` has the
+//! resulting nft text.
 //!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 
@@ -21,7 +24,8 @@ use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
 use super::rule::{Rule, jump_to, value};
 use super::uapi::*;
 use super::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_events,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
+    read_events,
 };
 
 /// The upper byte of the type of each `nf_tables` message.
@@ -109,24 +113,36 @@ pub(crate) struct TableName {
 
 impl TableName {
     pub(crate) fn new(text: &str) -> Self {
-        Self { text: text.to_owned(), is_spare: false }
+        Self {
+            text: text.to_owned(),
+            is_spare: false,
+        }
     }
 
     /// `instance` tells apart the daemons in one network namespace.
     pub(crate) fn of_instance(instance: u8) -> Self {
-        if instance <= 1 { Self::new("chinthe") } else { Self::new(&format!("chinthe{instance}")) }
+        if instance <= 1 {
+            Self::new("chinthe")
+        } else {
+            Self::new(&format!("chinthe{instance}"))
+        }
     }
 
-    /// The name of the *spare table*, which does the work of this one after `nft flush ruleset`, until it is installed again.
+    /// The name of the *spare table*, which does the work of this one after `nft flush ruleset`,
+    /// until it is installed again.
     ///
-    /// An ordinary table outlives its process, but not a flush. A spare table has the flag `owner` (Linux 5.12), so it outlives a flush,
-    /// but not its socket.
+    /// An ordinary table outlives its process, but not a flush. A spare table has the flag `owner`
+    /// (Linux 5.12), so it outlives a flush, but not its socket.
     ///
-    /// The kernel refuses a whole firewall file that names a table with an owner, and operators save `nft list ruleset` as such a file.
-    /// So the name ends with a space, which nft(8) prints but does not read. The saved copy is another table then. Its owner is
-    /// nft(8), so it ends at once.
+    /// The kernel refuses a whole firewall file that names a table with an owner, and operators
+    /// save `nft list ruleset` as such a file. So the name ends with a space, which nft(8) prints
+    /// but does not read. The saved copy is another table then. Its owner is nft(8), so it ends at
+    /// once.
     pub(crate) fn spare(&self) -> Self {
-        Self { text: format!("{}_spare ", self.text), is_spare: true }
+        Self {
+            text: format!("{}_spare ", self.text),
+            is_spare: true,
+        }
     }
 
     /// The name of another table of the same daemon.
@@ -176,9 +192,11 @@ pub(crate) enum Operation {
 impl Operation {
     const fn flags(self) -> u16 {
         match self {
-            Self::AddTable | Self::AddChain | Self::AddSet | Self::AddElements | Self::AddFlowtable => {
-                NLM_F_CREATE
-            }
+            Self::AddTable
+            | Self::AddChain
+            | Self::AddSet
+            | Self::AddElements
+            | Self::AddFlowtable => NLM_F_CREATE,
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
             Self::RemoveTable | Self::RemoveRules | Self::RemoveElements => 0,
         }
@@ -195,7 +213,11 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn new(family: Family, table: &TableName) -> Self {
-        Self { family, table: table.clone(), changes: Vec::new() }
+        Self {
+            family,
+            table: table.clone(),
+            changes: Vec::new(),
+        }
     }
 
     /// Removes the table, whether it exists or not.
@@ -211,20 +233,27 @@ impl Batch {
         Self::rewrite(family, table, comment).after_removal()
     }
 
-    /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes the old rules or the new ones.
-    /// During a [`replacement`](Self::replacement) it can miss both.
+    /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes
+    /// the old rules or the new ones. During a [`replacement`](Self::replacement) it can miss both.
     pub(crate) fn rewrite(family: Family, table: &TableName, comment: &str) -> Self {
         let mut batch = Self::new(family, table);
         // Also without flags: another program may have set `dormant`.
-        let (flags, comment) = if table.is_spare { (NFT_TABLE_F_OWNER, SPARE_COMMENT) } else { (0, comment) };
+        let (flags, comment) = if table.is_spare {
+            (NFT_TABLE_F_OWNER, SPARE_COMMENT)
+        } else {
+            (0, comment)
+        };
         let flags = Attributes::new().number(NFTA_TABLE_FLAGS, flags);
-        batch.add(Operation::AddTable, &flags.bytes(NFTA_TABLE_USERDATA, &user_data(comment)));
+        batch.add(
+            Operation::AddTable,
+            &flags.bytes(NFTA_TABLE_USERDATA, &user_data(comment)),
+        );
         batch.add(Operation::RemoveRules, &Attributes::new());
         batch
     }
 
-    /// Turns a [`rewrite`](Self::rewrite) into a replacement. The kernel refuses to rewrite a table with other chains or sets of the
-    /// same names, which another version may have left.
+    /// Turns a [`rewrite`](Self::rewrite) into a replacement. The kernel refuses to rewrite a table
+    /// with other chains or sets of the same names, which another version may have left.
     pub(crate) fn after_removal(self) -> Self {
         let mut batch = Self::removal(self.family, &self.table);
         batch.changes.extend(self.changes);
@@ -233,8 +262,12 @@ impl Batch {
 
     /// Adds a change. Its first attribute, the table's name, is added here.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
-        self.changes
-            .push((operation, Attributes::new().name(NFTA_TABLE_NAME, &self.table.text).append(attributes)));
+        self.changes.push((
+            operation,
+            Attributes::new()
+                .name(NFTA_TABLE_NAME, &self.table.text)
+                .append(attributes),
+        ));
     }
 
     /// Adds a chain that only other chains use.
@@ -243,8 +276,16 @@ impl Batch {
     }
 
     /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`.
-    pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes, comment: &str) {
-        let chain = chain(name, comment).nested(NFTA_CHAIN_HOOK, hook).name(NFTA_CHAIN_TYPE, kind);
+    pub(crate) fn add_base_chain(
+        &mut self,
+        name: &str,
+        kind: &str,
+        hook: &Attributes,
+        comment: &str,
+    ) {
+        let chain = chain(name, comment)
+            .nested(NFTA_CHAIN_HOOK, hook)
+            .name(NFTA_CHAIN_TYPE, kind);
         self.add(Operation::AddChain, &chain);
     }
 
@@ -253,28 +294,53 @@ impl Batch {
         self.add_base_chain(name, "filter", &self.hook(hook, priority), comment);
     }
 
-    /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its rules can be outdated for a moment.
+    /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its
+    /// rules can be outdated for a moment.
     pub(crate) fn hook(&self, hook: u32, priority: i32) -> Attributes {
         let priority = priority + i32::from(self.table.is_spare);
-        Attributes::new().number(NFTA_HOOK_HOOKNUM, hook).number(NFTA_HOOK_PRIORITY, priority.cast_unsigned())
+        Attributes::new()
+            .number(NFTA_HOOK_HOOKNUM, hook)
+            .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned())
     }
 
-    /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.
+    /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below
+    /// 100 come before it.
     pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
-        let hook = Attributes::of(&[(NFTA_FLOWTABLE_HOOK_NUM, INGRESS), (NFTA_FLOWTABLE_HOOK_PRIORITY, 100)]);
+        let hook = Attributes::of(&[
+            (NFTA_FLOWTABLE_HOOK_NUM, INGRESS),
+            (NFTA_FLOWTABLE_HOOK_PRIORITY, 100),
+        ]);
         let hook = hook.nested(NFTA_FLOWTABLE_HOOK_DEVS, &devices(interfaces));
-        let flowtable = Attributes::new().name(NFTA_FLOWTABLE_NAME, name).nested(NFTA_FLOWTABLE_HOOK, &hook);
+        let flowtable = Attributes::new()
+            .name(NFTA_FLOWTABLE_NAME, name)
+            .nested(NFTA_FLOWTABLE_HOOK, &hook);
         self.add(Operation::AddFlowtable, &flowtable);
     }
 
-    /// Adds a set, or a map if its elements have a value. Key and value are given by type and length. An existing one is emptied.
-    pub(crate) fn add_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
+    /// Adds a set, or a map if its elements have a value. Key and value are given by type and
+    /// length. An existing one is emptied.
+    pub(crate) fn add_set(
+        &mut self,
+        name: &str,
+        flags: u32,
+        key: (u32, u32),
+        value: Option<(u32, u32)>,
+    ) {
         self.keep_set(name, flags, key, value);
-        self.add(Operation::RemoveElements, &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name));
+        self.add(
+            Operation::RemoveElements,
+            &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name),
+        );
     }
 
     /// Like [`add_set`](Self::add_set), but an existing one keeps its elements.
-    pub(crate) fn keep_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
+    pub(crate) fn keep_set(
+        &mut self,
+        name: &str,
+        flags: u32,
+        key: (u32, u32),
+        value: Option<(u32, u32)>,
+    ) {
         self.add(
             Operation::AddSet,
             &set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number()),
@@ -302,12 +368,14 @@ impl Batch {
         lifetime: Duration,
     ) {
         self.add_set(name, NFT_SET_TIMEOUT, key, value);
-        let elements: Vec<_> =
-            elements.map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime)).collect();
+        let elements: Vec<_> = elements
+            .map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime))
+            .collect();
         self.change_elements(Operation::AddElements, name, &elements);
     }
 
-    /// A number that differs from those of the other sets in the request, which can have a table of each family.
+    /// A number that differs from those of the other sets in the request, which can have a table of
+    /// each family.
     fn next_set_number(&self) -> u32 {
         (self.family as u32) << 24 | self.changes.len() as u32
     }
@@ -324,16 +392,24 @@ impl Batch {
             Key::Bytes(length) => (TYPE_INTEGER, length, NETWORK_ORDER),
             Key::Address(kind, length) => (kind, length, NETWORK_ORDER),
         };
-        // Notes for nft(8), each with its kind and its length: the order of the bytes in the key, and in a value that is a number.
+        // Notes for nft(8), each with its kind and its length: the order of the bytes in the key,
+        // and in a value that is a number.
         let mut note = [&[0, 4][..], &byte_order.to_ne_bytes()].concat();
         if value.0 == TYPE_INTEGER {
             note.extend([&[1, 4][..], &HOST_ORDER.to_ne_bytes()].concat());
         }
         let number = self.next_set_number();
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, elements.len() as u32);
-        let map = set(ANONYMOUS_MAP, NFT_SET_ANONYMOUS_CONSTANT, (kind, length), Some(value));
-        let map =
-            map.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, number).bytes(NFTA_SET_USERDATA, &note);
+        let map = set(
+            ANONYMOUS_MAP,
+            NFT_SET_ANONYMOUS_CONSTANT,
+            (kind, length),
+            Some(value),
+        );
+        let map = map
+            .nested(NFTA_SET_DESC, &size)
+            .number(NFTA_SET_ID, number)
+            .bytes(NFTA_SET_USERDATA, &note);
         self.add(Operation::AddSet, &map);
         let map = Attributes::new().name(NFTA_SET_ELEM_LIST_SET, ANONYMOUS_MAP);
         self.change_elements_of(
@@ -344,36 +420,57 @@ impl Batch {
         AnonymousMap(number)
     }
 
-    /// Adds a map from addresses to the numbers of interfaces, for the next rule. With a constant instead, nft(8) would show the
-    /// interface's name, which it can't read before the interface exists.
+    /// Adds a map from addresses to the numbers of interfaces, for the next rule. With a constant
+    /// instead, nft(8) would show the interface's name, which it can't read before the interface
+    /// exists.
     pub(crate) fn add_interface_map(
         &mut self,
         version: Version,
         interfaces: impl Iterator<Item = (IpAddr, u32)>,
     ) -> AnonymousMap {
-        let elements: Vec<_> =
-            interfaces.map(|(address, index)| pair(&octets(address), &index.to_ne_bytes())).collect();
+        let elements: Vec<_> = interfaces
+            .map(|(address, index)| pair(&octets(address), &index.to_ne_bytes()))
+            .collect();
         let (kind, length) = version.address;
         self.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &elements)
     }
 
     /// Adds elements to a set, or removes them.
-    pub(crate) fn change_elements(&mut self, operation: Operation, set: &str, elements: &[Attributes]) {
-        self.change_elements_of(operation, &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, set), elements);
+    pub(crate) fn change_elements(
+        &mut self,
+        operation: Operation,
+        set: &str,
+        elements: &[Attributes],
+    ) {
+        self.change_elements_of(
+            operation,
+            &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, set),
+            elements,
+        );
     }
 
-    fn change_elements_of(&mut self, operation: Operation, set: &Attributes, elements: &[Attributes]) {
+    fn change_elements_of(
+        &mut self,
+        operation: Operation,
+        set: &Attributes,
+        elements: &[Attributes],
+    ) {
         for elements in elements.chunks(MAX_ELEMENTS) {
-            let elements =
-                elements.iter().fold(Attributes::new(), |all, element| all.nested(NFTA_LIST_ELEM, element));
-            self.add(operation, &set.clone().nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements));
+            let elements = elements.iter().fold(Attributes::new(), |all, element| {
+                all.nested(NFTA_LIST_ELEM, element)
+            });
+            self.add(
+                operation,
+                &set.clone().nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements),
+            );
         }
     }
 
     /// Adds a rule at the end of a chain.
     pub(crate) fn add_rule(&mut self, chain: &str, rule: &Rule) {
-        let mut added =
-            Attributes::new().name(NFTA_RULE_CHAIN, chain).nested(NFTA_RULE_EXPRESSIONS, &rule.expressions);
+        let mut added = Attributes::new()
+            .name(NFTA_RULE_CHAIN, chain)
+            .nested(NFTA_RULE_EXPRESSIONS, &rule.expressions);
         if let Some(comment) = rule.comment {
             added = added.bytes(NFTA_RULE_USERDATA, &user_data(comment));
         }
@@ -395,21 +492,28 @@ impl Batch {
 
 /// A list of interfaces for a hook.
 pub(crate) fn devices<'a>(names: impl IntoIterator<Item = &'a String>) -> Attributes {
-    names.into_iter().fold(Attributes::new(), |all, name| all.name(NFTA_DEVICE_NAME, name))
+    names.into_iter().fold(Attributes::new(), |all, name| {
+        all.name(NFTA_DEVICE_NAME, name)
+    })
 }
 
-/// The description of a set, or of a map if its elements have a value. Key and value are given by type and length.
+/// The description of a set, or of a map if its elements have a value. Key and value are given by
+/// type and length.
 fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> Attributes {
-    let set =
-        Attributes::of(&[(NFTA_SET_KEY_TYPE, key.0), (NFTA_SET_KEY_LEN, key.1)]).name(NFTA_SET_NAME, name);
-    let Some((kind, length)) = value else { return set.number(NFTA_SET_FLAGS, flags) };
+    let set = Attributes::of(&[(NFTA_SET_KEY_TYPE, key.0), (NFTA_SET_KEY_LEN, key.1)])
+        .name(NFTA_SET_NAME, name);
+    let Some((kind, length)) = value else {
+        return set.number(NFTA_SET_FLAGS, flags);
+    };
     set.number(NFTA_SET_FLAGS, flags | NFT_SET_MAP)
         .number(NFTA_SET_DATA_TYPE, kind)
         .number(NFTA_SET_DATA_LEN, length)
 }
 
 fn chain(name: &str, comment: &str) -> Attributes {
-    Attributes::new().name(NFTA_CHAIN_NAME, name).bytes(NFTA_CHAIN_USERDATA, &user_data(comment))
+    Attributes::new()
+        .name(NFTA_CHAIN_NAME, name)
+        .bytes(NFTA_CHAIN_USERDATA, &user_data(comment))
 }
 
 /// A comment as nft(8) stores it: the kind 0, the length, and the text with a final zero.
@@ -417,19 +521,33 @@ fn user_data(comment: &str) -> Vec<u8> {
     [&[0, comment.len() as u8 + 1], comment.as_bytes(), &[0]].concat()
 }
 
-/// Batches of different families as one request, which the kernel carries out completely or not at all. That is faster than several
-/// requests. The kernel acknowledges only the last change.
+/// Batches of different families as one request, which the kernel carries out completely or not at
+/// all. That is faster than several requests. The kernel acknowledges only the last change.
 pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
     let border = |kind, sequence| {
-        message(kind, 0, sequence, [0, 0, 0, NFNL_SUBSYS_NFTABLES as u8], &Attributes::new())
+        message(
+            kind,
+            0,
+            sequence,
+            [0, 0, 0, NFNL_SUBSYS_NFTABLES as u8],
+            &Attributes::new(),
+        )
     };
     let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
-    let changes = batches.iter().flat_map(|batch| batch.changes.iter().map(|change| (batch.family, change)));
+    let changes = batches
+        .iter()
+        .flat_map(|batch| batch.changes.iter().map(|change| (batch.family, change)));
     let mut bytes = border(NFNL_MSG_BATCH_BEGIN, 0);
     for (number, (family, (operation, attributes))) in (1..).zip(changes) {
         let acknowledge = if number == count { NLM_F_ACK } else { 0 };
         let kind = NFNL_SUBSYS_NFTABLES << 8 | *operation as u16;
-        bytes.extend(message(kind, operation.flags() | acknowledge, number, family.header(), attributes));
+        bytes.extend(message(
+            kind,
+            operation.flags() | acknowledge,
+            number,
+            family.header(),
+            attributes,
+        ));
     }
     bytes.extend(border(NFNL_MSG_BATCH_END, count + 1));
     bytes
@@ -453,24 +571,43 @@ pub(crate) fn jump_for(key: &[u8], chain: &str) -> Attributes {
 /// A request for a dump of all elements of a set.
 pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETSETELEM;
-    let set = Attributes::new().name(NFTA_TABLE_NAME, &table.text).name(NFTA_SET_ELEM_LIST_SET, set);
+    let set = Attributes::new()
+        .name(NFTA_TABLE_NAME, &table.text)
+        .name(NFTA_SET_ELEM_LIST_SET, set);
     message(kind, NLM_F_DUMP, 0, family.header(), &set)
 }
 
 /// A request for a dump of all chains of all tables.
 pub(crate) fn dump_chains() -> Vec<u8> {
-    message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
+    message(
+        NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN,
+        NLM_F_DUMP,
+        0,
+        [0; 4],
+        &Attributes::new(),
+    )
 }
 
 /// A request for a dump of the rules of a chain. `family` is the kernel's number.
 pub(crate) fn dump_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
-    let chain = Attributes::new().name(NFTA_TABLE_NAME, table).name(NFTA_RULE_CHAIN, chain);
-    message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, NLM_F_DUMP, 0, [family, 0, 0, 0], &chain)
+    let chain = Attributes::new()
+        .name(NFTA_TABLE_NAME, table)
+        .name(NFTA_RULE_CHAIN, chain);
+    message(
+        NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE,
+        NLM_F_DUMP,
+        0,
+        [family, 0, 0, 0],
+        &chain,
+    )
 }
 
 /// The keys in a part of the answer to [`dump_elements`].
 pub(crate) fn keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let elements = attributes(reply.get(NETFILTER_HEADER..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS);
+    let elements = attributes(
+        reply.get(NETFILTER_HEADER..).unwrap_or_default(),
+        NFTA_SET_ELEM_LIST_ELEMENTS,
+    );
     let elements = elements.flat_map(|elements| attributes(elements, NFTA_LIST_ELEM));
     elements
         .flat_map(|element| attributes(element, NFTA_SET_ELEM_KEY))
@@ -482,28 +619,44 @@ pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-/// Reads all events. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
-/// events if there are too many.
-pub(crate) fn read_changes(events: &OwnedFd, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
+/// Reads all events. Returns the families in which a socket with none of these ports has changed
+/// one of the tables. The kernel drops events if there are too many.
+pub(crate) fn read_changes(
+    events: &OwnedFd,
+    tables: &[TableName],
+    own_ports: &[u32],
+) -> BTreeSet<Family> {
     let mut changed = BTreeSet::new();
     // After an error, the events up to it still count.
     let _ = read_events(events, |packet| {
-        changed.extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
+        changed.extend(
+            tables
+                .iter()
+                .flat_map(|table| changed_families(packet, table, own_ports)),
+        );
     });
     changed
 }
 
-/// The families in which, according to a packet, a socket with none of these ports has changed the table.
+/// The families in which, according to a packet, a socket with none of these ports has changed the
+/// table.
 fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
     // The first attribute of each message is the table's name.
     let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
     let changes = messages(packet).filter(|message| {
         message.kind != NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN
             && !own_ports.contains(&message.port)
-            && message.body.get(NETFILTER_HEADER..).is_some_and(|rest| rest.starts_with(name.as_bytes()))
+            && message
+                .body
+                .get(NETFILTER_HEADER..)
+                .is_some_and(|rest| rest.starts_with(name.as_bytes()))
     });
-    let family =
-        |body: &[u8]| Family::VARIANTS.iter().copied().find(|family| body.first() == family.header().first());
+    let family = |body: &[u8]| {
+        Family::VARIANTS
+            .iter()
+            .copied()
+            .find(|family| body.first() == family.header().first())
+    };
     changes.filter_map(|message| family(message.body)).collect()
 }
 
@@ -535,27 +688,50 @@ mod tests {
             let key = Attributes::new().nested(1, &Attributes::new().number(1, key));
             key.duration(4, Duration::from_secs(5))
         };
-        let elements = Attributes::new().nested(1, &element(7)).nested(1, &element(8));
-        let set = Attributes::new().name(1, "t").name(2, "s").nested(3, &elements);
+        let elements = Attributes::new()
+            .nested(1, &element(7))
+            .nested(1, &element(8));
+        let set = Attributes::new()
+            .name(1, "t")
+            .name(2, "s")
+            .nested(3, &elements);
         let reply = [&Family::Netdev.header(), set.as_bytes()].concat();
-        assert_eq!(keys(&reply).collect::<Vec<_>>(), [[0, 0, 0, 7], [0, 0, 0, 8]]);
+        assert_eq!(
+            keys(&reply).collect::<Vec<_>>(),
+            [[0, 0, 0, 7], [0, 0, 0, 8]]
+        );
     }
 
     #[test]
     fn only_changes_of_the_table_by_other_programs_count() {
         let body = |family: Family, table: &str| {
-            [&family.header()[..], Attributes::new().name(1, table).as_bytes()].concat()
+            [
+                &family.header()[..],
+                Attributes::new().name(1, table).as_bytes(),
+            ]
+            .concat()
         };
         let removed = NFNL_SUBSYS_NFTABLES << 8 | 8;
         let added = NFNL_SUBSYS_NFTABLES << 8 | 6;
         let ours = body(Family::Netdev, "chinthe");
         let changed = |kind, port, body: &[u8]| {
-            changed_families(&from_kernel(kind, 0, port, body), &TableName::of_instance(1), &[4, 5])
+            changed_families(
+                &from_kernel(kind, 0, port, body),
+                &TableName::of_instance(1),
+                &[4, 5],
+            )
         };
         assert_eq!(changed(removed, 7, &ours), [Family::Netdev]);
-        assert_eq!(changed(added, 7, &body(Family::Inet, "chinthe")), [Family::Inet]);
+        assert_eq!(
+            changed(added, 7, &body(Family::Inet, "chinthe")),
+            [Family::Inet]
+        );
         assert_eq!(changed(removed, 5, &ours), [], "by the guard itself");
-        assert_eq!(changed(removed, 7, &body(Family::Netdev, "chinthes")), [], "another table");
+        assert_eq!(
+            changed(removed, 7, &body(Family::Netdev, "chinthes")),
+            [],
+            "another table"
+        );
     }
 
     proptest! {

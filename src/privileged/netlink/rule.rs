@@ -1,4 +1,5 @@
-//! Firewall rules as `nf_tables` expressions. They run in order, and a comparison that fails ends the rule.
+//! Firewall rules as `nf_tables` expressions. They run in order, and a comparison that fails ends
+//! the rule.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +19,8 @@ pub(crate) enum Header {
     Transport = 2,
 }
 
-/// A property of a packet that is not in its headers, or whose position varies, with the kernel's number.
+/// A property of a packet that is not in its headers, or whose position varies, with the kernel's
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Meta {
     EtherType = 1,
@@ -36,18 +38,20 @@ pub(crate) enum Meta {
     InputType = 8,
     /// Whether the frame is for this machine, for all, or for another one.
     PacketType = 19,
-    /// The user of the packet's socket. A half-open connection has that of its listener, and one in `TIME_WAIT` has none.
+    /// The user of the packet's socket. A half-open connection has that of its listener, and one in
+    /// `TIME_WAIT` has none.
     SocketUser = 10,
 }
 
-/// The name of an interface as rules compare it. With the interface's number instead, nft(8) could not read a saved listing before the
-/// interface exists.
+/// The name of an interface as rules compare it. With the interface's number instead, nft(8) could
+/// not read a saved listing before the interface exists.
 pub(crate) fn interface_name(name: &str) -> [u8; 16] {
     std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))
 }
 
-/// A bit of a packet's mark: the packet continues a forwarded connection that this node does not know. The forwarder's rules set it,
-/// and the guard's rules pass such a packet on after a planned move.
+/// A bit of a packet's mark: the packet continues a forwarded connection that this node does not
+/// know. The forwarder's rules set it, and the guard's rules pass such a packet on after a planned
+/// move.
 const UNKNOWN_CONNECTION: u32 = 1 << 29;
 
 /// A property of a packet's conntrack entry, with the kernel's number.
@@ -74,12 +78,15 @@ pub(crate) enum Ct {
 impl Ct {
     /// Whether the value differs between the two directions of a connection.
     const fn has_direction(self) -> bool {
-        !matches!(self, Self::State | Self::Direction | Self::Status | Self::Mark | Self::Events)
+        !matches!(
+            self,
+            Self::State | Self::Direction | Self::Status | Self::Mark | Self::Events
+        )
     }
 }
 
-/// After SNAT, connections have this or a higher source port. Without a range, the kernel would give a client with a lower port one of
-/// a few hundred.
+/// After SNAT, connections have this or a higher source port. Without a range, the kernel would
+/// give a client with a lower port one of a few hundred.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
 /// The first register. Each holds four bytes; longer values use the following ones as well.
@@ -152,29 +159,40 @@ impl Rule {
 
     /// Copies a property of the packet into the register with this number.
     pub(crate) fn load_meta(self, what: Meta, register: u32) -> Self {
-        let load = [(NFTA_META_KEY, what as u32), (NFTA_META_DREG, NFT_REG32_00 + register)];
+        let load = [
+            (NFTA_META_KEY, what as u32),
+            (NFTA_META_DREG, NFT_REG32_00 + register),
+        ];
         self.expression("meta", &Attributes::of(&load))
     }
 
     /// Sets [`UNKNOWN_CONNECTION`].
     pub(crate) fn mark_as_unknown(self) -> Self {
-        let store = Attributes::of(&[(NFTA_META_KEY, Meta::Mark as u32), (NFTA_META_SREG, NFT_REG32_00)]);
-        self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION).expression("meta", &store)
+        let store = Attributes::of(&[
+            (NFTA_META_KEY, Meta::Mark as u32),
+            (NFTA_META_SREG, NFT_REG32_00),
+        ]);
+        self.load_meta(Meta::Mark, 0)
+            .set_bits(UNKNOWN_CONNECTION)
+            .expression("meta", &store)
     }
 
     /// Continues if [`UNKNOWN_CONNECTION`] is set.
     pub(crate) fn only_if_unknown(self) -> Self {
-        self.load_meta(Meta::Mark, 0).has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
+        self.load_meta(Meta::Mark, 0)
+            .has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
     }
 
     /// Compares bytes of the packet.
     pub(crate) fn bytes_are(self, header: Header, offset: u32, value: &[u8]) -> Self {
-        self.load(header, offset, value.len() as u32, 0).compare(value)
+        self.load(header, offset, value.len() as u32, 0)
+            .compare(value)
     }
 
     /// Continues if bytes of the packet differ from the value.
     pub(crate) fn bytes_are_not(self, header: Header, offset: u32, value: &[u8]) -> Self {
-        self.load(header, offset, value.len() as u32, 0).differs_from(value)
+        self.load(header, offset, value.len() as u32, 0)
+            .differs_from(value)
     }
 
     /// Continues if the loaded value is another one.
@@ -184,17 +202,28 @@ impl Rule {
 
     /// Copies bytes of the packet into the registers from number `register` on.
     pub(crate) fn load(self, header: Header, offset: u32, length: u32, register: u32) -> Self {
-        let load = payload(header, offset, length).number(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        let load =
+            payload(header, offset, length).number(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         self.expression("payload", &load)
     }
 
     /// Replaces bytes of the packet by the loaded ones.
     pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
-        self.expression("payload", &payload(header, offset, length).number(NFTA_PAYLOAD_SREG, NFT_REG32_00))
+        self.expression(
+            "payload",
+            &payload(header, offset, length).number(NFTA_PAYLOAD_SREG, NFT_REG32_00),
+        )
     }
 
-    /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at `checksum`. `offset` has to be even.
-    pub(super) fn store_with_checksum(self, header: Header, offset: u32, length: u32, checksum: u32) -> Self {
+    /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at
+    /// `checksum`. `offset` has to be even.
+    pub(super) fn store_with_checksum(
+        self,
+        header: Header,
+        offset: u32,
+        length: u32,
+        checksum: u32,
+    ) -> Self {
         let store = payload(header, offset, length)
             .number(NFTA_PAYLOAD_SREG, NFT_REG32_00)
             .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
@@ -212,14 +241,21 @@ impl Rule {
         self.load_socket(NFT_SOCKET_TRANSPARENT).compare(&[1])
     }
 
-    /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended one. The expression `tproxy` looks for
-    /// the connection first, and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
+    /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended
+    /// one. The expression `tproxy` looks for the connection first, and then for a listener at
+    /// `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
-        let lookup = Attributes::of(&[(NFTA_TPROXY_FAMILY, family), (NFTA_TPROXY_REG_PORT, NFT_REG32_00)]);
-        self.only_tcp().load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
+        let lookup = Attributes::of(&[
+            (NFTA_TPROXY_FAMILY, family),
+            (NFTA_TPROXY_REG_PORT, NFT_REG32_00),
+        ]);
+        self.only_tcp()
+            .load_bytes(&unused_port.to_be_bytes())
+            .expression("tproxy", &lookup)
     }
 
-    /// Gives the packet to its connection, or else to the listener at `address`, if that socket has `IP_TRANSPARENT`. The packet stays as it is.
+    /// Gives the packet to its connection, or else to the listener at `address`, if that socket has
+    /// `IP_TRANSPARENT`. The packet stays as it is.
     pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
         // The register behind the longest address.
         let port = 4;
@@ -235,10 +271,16 @@ impl Rule {
 
     /// Replaces the source port of a UDP packet, and corrects the checksum.
     pub(crate) fn set_udp_source_port(self, port: u16) -> Self {
-        self.load_bytes(&port.to_be_bytes()).store_with_checksum(Header::Transport, 0, 2, UDP_CHECKSUM)
+        self.load_bytes(&port.to_be_bytes()).store_with_checksum(
+            Header::Transport,
+            0,
+            2,
+            UDP_CHECKSUM,
+        )
     }
 
-    /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
+    /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses
+    /// to load the mark of those.
     pub(crate) fn only_to_full_socket(self) -> Self {
         // Each mark passes. Without a comparison, nft(8) would not show the expression.
         self.load_socket(NFT_SOCKET_MARK).at_least(&[0; 4])
@@ -249,7 +291,8 @@ impl Rule {
         self.expression("socket", &load)
     }
 
-    /// Continues if the socket that has sent the packet, or that an earlier expression has found, belongs to a program or is half-open.
+    /// Continues if the socket that has sent the packet, or that an earlier expression has found,
+    /// belongs to a program or is half-open.
     pub(crate) fn only_to_socket_of_program(self) -> Self {
         self.load_meta(Meta::SocketUser, 0).differs_from(&[0xff; 4])
     }
@@ -259,7 +302,8 @@ impl Rule {
         self.load_tcp_flags().has_any(&SYN)
     }
 
-    /// Continues if the packet is TCP with the flag ACK or RST, as all but the first one of a connection.
+    /// Continues if the packet is TCP with the flag ACK or RST, as all but the first one of a
+    /// connection.
     pub(crate) fn only_after_syn(self) -> Self {
         self.load_tcp_flags().has_any(&ACK_OR_RST)
     }
@@ -275,43 +319,69 @@ impl Rule {
 
     /// Lowers the maximum segment size that a TCP packet announces.
     pub(crate) fn limit_segment_size(self, size: u16) -> Self {
-        let option =
-            Attributes::of(&[(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT), (NFTA_EXTHDR_SREG, NFT_REG32_00)])
-                .bytes(NFTA_EXTHDR_TYPE, &[SEGMENT_SIZE])
-                .number(NFTA_EXTHDR_OFFSET, 2)
-                .number(NFTA_EXTHDR_LEN, 2);
-        self.load_bytes(&size.to_be_bytes()).expression("exthdr", &option)
+        let option = Attributes::of(&[
+            (NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT),
+            (NFTA_EXTHDR_SREG, NFT_REG32_00),
+        ])
+        .bytes(NFTA_EXTHDR_TYPE, &[SEGMENT_SIZE])
+        .number(NFTA_EXTHDR_OFFSET, 2)
+        .number(NFTA_EXTHDR_LEN, 2);
+        self.load_bytes(&size.to_be_bytes())
+            .expression("exthdr", &option)
     }
 
     /// Replaces `length` loaded bytes by their hash, a number below `count`.
     pub(crate) fn hash(self, length: u32, count: u32, seed: u32) -> Self {
-        let registers = Attributes::of(&[(NFTA_HASH_SREG, NFT_REG32_00), (NFTA_HASH_DREG, NFT_REG32_00)]);
-        let hash = [(NFTA_HASH_LEN, length), (NFTA_HASH_MODULUS, count), (NFTA_HASH_SEED, seed)];
+        let registers = Attributes::of(&[
+            (NFTA_HASH_SREG, NFT_REG32_00),
+            (NFTA_HASH_DREG, NFT_REG32_00),
+        ]);
+        let hash = [
+            (NFTA_HASH_LEN, length),
+            (NFTA_HASH_MODULUS, count),
+            (NFTA_HASH_SEED, seed),
+        ];
         self.expression("hash", &registers.append(&Attributes::of(&hash)))
     }
 
     /// Sends the frame out of the interface with the loaded number.
     pub(crate) fn send_out(self) -> Self {
-        self.expression("fwd", &Attributes::new().number(NFTA_FWD_SREG_DEV, NFT_REG32_00))
+        self.expression(
+            "fwd",
+            &Attributes::new().number(NFTA_FWD_SREG_DEV, NFT_REG32_00),
+        )
     }
 
-    /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
-    /// `interface` is the register with the number of the interface to that network.
+    /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address,
+    /// which has to be on a network of this one. `interface` is the register with the number of the
+    /// interface to that network.
     pub(crate) fn dup_to_neighbour(self, interface: u32) -> Self {
-        let next_hop = [(NFTA_DUP_SREG_ADDR, NFT_REG32_00), (NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface)];
+        let next_hop = [
+            (NFTA_DUP_SREG_ADDR, NFT_REG32_00),
+            (NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface),
+        ];
         self.expression("dup", &Attributes::of(&next_hop))
     }
 
     /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
     pub(crate) fn dup_towards(self) -> Self {
-        self.expression("dup", &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG32_00))
+        self.expression(
+            "dup",
+            &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG32_00),
+        )
     }
 
     /// Copies a property of the conntrack entry into the registers from number `register` on.
     pub(crate) fn load_ct(self, what: Ct, register: u32) -> Self {
-        let load = Attributes::of(&[(NFTA_CT_DREG, NFT_REG32_00 + register), (NFTA_CT_KEY, what as u32)]);
-        let load =
-            if what.has_direction() { load.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]) } else { load };
+        let load = Attributes::of(&[
+            (NFTA_CT_DREG, NFT_REG32_00 + register),
+            (NFTA_CT_KEY, what as u32),
+        ]);
+        let load = if what.has_direction() {
+            load.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL])
+        } else {
+            load
+        };
         self.expression("ct", &load)
     }
 
@@ -327,14 +397,21 @@ impl Rule {
 
     /// Continues if the loaded value is from `first` to `last`.
     pub(crate) fn within(self, first: &[u8], last: &[u8]) -> Self {
-        if first == last { self.compare(first) } else { self.at_least(first).compare_with(NFT_CMP_LTE, last) }
+        if first == last {
+            self.compare(first)
+        } else {
+            self.at_least(first).compare_with(NFT_CMP_LTE, last)
+        }
     }
 
     /// Continues if the loaded value is below `first` or above `last`.
     pub(crate) fn outside(self, first: &[u8], last: &[u8]) -> Self {
-        let range = Attributes::of(&[(NFTA_RANGE_SREG, NFT_REG32_00), (NFTA_RANGE_OP, NFT_CMP_NEQ)])
-            .nested(NFTA_RANGE_FROM_DATA, &value(first))
-            .nested(NFTA_RANGE_TO_DATA, &value(last));
+        let range = Attributes::of(&[
+            (NFTA_RANGE_SREG, NFT_REG32_00),
+            (NFTA_RANGE_OP, NFT_CMP_NEQ),
+        ])
+        .nested(NFTA_RANGE_FROM_DATA, &value(first))
+        .nested(NFTA_RANGE_TO_DATA, &value(last));
         self.expression("range", &range)
     }
 
@@ -350,15 +427,19 @@ impl Rule {
 
     fn masked(self, mask: &[u8], comparison: u32) -> Self {
         let zeros = vec![0; mask.len()];
-        self.change_bits(mask, &zeros).compare_with(comparison, &zeros)
+        self.change_bits(mask, &zeros)
+            .compare_with(comparison, &zeros)
     }
 
     /// Replaces the loaded value by `(value & mask) ^ flip`.
     fn change_bits(self, mask: &[u8], flip: &[u8]) -> Self {
-        let change = Attributes::of(&[(NFTA_BITWISE_SREG, NFT_REG32_00), (NFTA_BITWISE_DREG, NFT_REG32_00)])
-            .number(NFTA_BITWISE_LEN, mask.len() as u32)
-            .nested(NFTA_BITWISE_MASK, &value(mask))
-            .nested(NFTA_BITWISE_XOR, &value(flip));
+        let change = Attributes::of(&[
+            (NFTA_BITWISE_SREG, NFT_REG32_00),
+            (NFTA_BITWISE_DREG, NFT_REG32_00),
+        ])
+        .number(NFTA_BITWISE_LEN, mask.len() as u32)
+        .nested(NFTA_BITWISE_MASK, &value(mask))
+        .nested(NFTA_BITWISE_XOR, &value(flip));
         self.expression("bitwise", &change)
     }
 
@@ -373,12 +454,16 @@ impl Rule {
 
     /// Lets the kernel send only these kinds of conntrack events for the connection.
     pub(crate) fn limit_events(self, events: u32) -> Self {
-        // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So this is a counter with one value.
+        // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So
+        // this is a counter with one value.
         self.load_counter(events, 1).set_ct(Ct::Events)
     }
 
     fn set_ct(self, what: Ct) -> Self {
-        self.expression("ct", &Attributes::of(&[(NFTA_CT_KEY, what as u32), (NFTA_CT_SREG, NFT_REG32_00)]))
+        self.expression(
+            "ct",
+            &Attributes::of(&[(NFTA_CT_KEY, what as u32), (NFTA_CT_SREG, NFT_REG32_00)]),
+        )
     }
 
     /// Keeps conntrack, and so NAT, away from the packet. This does not turn conntrack on.
@@ -388,7 +473,10 @@ impl Rule {
 
     /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
     pub(crate) fn offload(self, flowtable: &str) -> Self {
-        self.expression("flow_offload", &Attributes::new().name(NFTA_FLOW_TABLE_NAME, flowtable))
+        self.expression(
+            "flow_offload",
+            &Attributes::new().name(NFTA_FLOW_TABLE_NAME, flowtable),
+        )
     }
 
     /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
@@ -397,27 +485,43 @@ impl Rule {
     }
 
     fn load_counter(self, first: u32, count: u32) -> Self {
-        let counter = Attributes::of(&[(NFTA_NG_DREG, NFT_REG32_00), (NFTA_NG_TYPE, NFT_NG_INCREMENTAL)]);
-        self.expression("numgen", &counter.number(NFTA_NG_OFFSET, first).number(NFTA_NG_MODULUS, count))
+        let counter = Attributes::of(&[
+            (NFTA_NG_DREG, NFT_REG32_00),
+            (NFTA_NG_TYPE, NFT_NG_INCREMENTAL),
+        ]);
+        self.expression(
+            "numgen",
+            &counter
+                .number(NFTA_NG_OFFSET, first)
+                .number(NFTA_NG_MODULUS, count),
+        )
     }
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR).compare(&RTN_LOCAL.to_ne_bytes())
+        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
+            .compare(&RTN_LOCAL.to_ne_bytes())
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
     pub(crate) fn only_to_another_host(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR).differs_from(&RTN_LOCAL.to_ne_bytes())
+        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
+            .differs_from(&RTN_LOCAL.to_ne_bytes())
     }
 
-    /// Continues if no route to the packet's source leads through its input interface (RFC 3704 section 2.2).
+    /// Continues if no route to the packet's source leads through its input interface (RFC 3704
+    /// section 2.2).
     pub(crate) fn only_without_reverse_path(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF).compare(&[0; 4])
+        self.load_route(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF)
+            .compare(&[0; 4])
     }
 
     fn load_route(self, result: u32, flags: u32) -> Self {
-        let load = [(NFTA_FIB_RESULT, result), (NFTA_FIB_FLAGS, flags), (NFTA_FIB_DREG, NFT_REG32_00)];
+        let load = [
+            (NFTA_FIB_RESULT, result),
+            (NFTA_FIB_FLAGS, flags),
+            (NFTA_FIB_DREG, NFT_REG32_00),
+        ];
         self.expression("fib", &Attributes::of(&load))
     }
 
@@ -426,25 +530,36 @@ impl Rule {
     pub(crate) fn snat(self, version: Version, is_random: bool) -> Self {
         // The registers behind the longest address.
         let (first, last) = (4, 5);
-        let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
+        let flags = if is_random {
+            NF_NAT_RANGE_PROTO_RANDOM_FULLY
+        } else {
+            0
+        };
         let ports = nat(NFT_NAT_SNAT, version)
             .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + first)
             .number(NFTA_NAT_REG_PROTO_MAX, NFT_REG32_00 + last);
         self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
             .load_bytes_at(&u16::MAX.to_be_bytes(), last)
-            .expression("nat", &ports.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
+            .expression(
+                "nat",
+                &ports.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_PROTO_SPECIFIED),
+            )
     }
 
     /// DNAT to the loaded address and the port behind it.
     pub(crate) fn dnat(self, version: Version) -> Self {
         let port = NFT_REG32_00 + version.next_register();
-        self.expression("nat", &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port))
+        self.expression(
+            "nat",
+            &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port),
+        )
     }
 
-    /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
-    /// the packet's mark.
+    /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so
+    /// this replaces all bits of a copy of the packet's mark.
     pub(crate) fn load_key(self, number: u32) -> Self {
-        self.load_meta(Meta::Mark, 0).change_bits(&[0; 4], &number.to_ne_bytes())
+        self.load_meta(Meta::Mark, 0)
+            .change_bits(&[0; 4], &number.to_ne_bytes())
     }
 
     /// Loads up to 16 bytes.
@@ -461,10 +576,15 @@ impl Rule {
         self.search(named_set(map), NFT_REG32_00, NFT_REG32_00)
     }
 
-    /// Looks the registers from number `register` on up in a map that is a part of this rule, and loads the result there.
+    /// Looks the registers from number `register` on up in a map that is a part of this rule, and
+    /// loads the result there.
     pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
-        self.search(named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0), register, register)
+        self.search(
+            named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
+            register,
+            register,
+        )
     }
 
     /// Follows the verdict that a map has for the loaded value, if there is one.
@@ -472,24 +592,39 @@ impl Rule {
         self.search(named_set(map), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
-    /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is one.
+    /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is
+    /// one.
     pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
-        self.search(named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0), NFT_REG32_00, NFT_REG_VERDICT)
+        self.search(
+            named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
+            NFT_REG32_00,
+            NFT_REG_VERDICT,
+        )
     }
 
     fn search(self, map: Attributes, key: u32, result: u32) -> Self {
-        self.expression("lookup", &map.number(NFTA_LOOKUP_SREG, key).number(NFTA_LOOKUP_DREG, result))
+        self.expression(
+            "lookup",
+            &map.number(NFTA_LOOKUP_SREG, key)
+                .number(NFTA_LOOKUP_DREG, result),
+        )
     }
 
     /// Continues if the loaded value is in a set. Linux 6.1 refuses this for a map.
     pub(crate) fn in_set(self, set: &str) -> Self {
-        self.expression("lookup", &named_set(set).number(NFTA_LOOKUP_SREG, NFT_REG32_00))
+        self.expression(
+            "lookup",
+            &named_set(set).number(NFTA_LOOKUP_SREG, NFT_REG32_00),
+        )
     }
 
     /// Continues if the loaded value is not in a set.
     pub(crate) fn not_in_set(self, set: &str) -> Self {
         let lookup = named_set(set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
-        self.expression("lookup", &lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
+        self.expression(
+            "lookup",
+            &lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV),
+        )
     }
 
     /// Sets the remaining lifetime of the loaded value in a set.
@@ -502,7 +637,8 @@ impl Rule {
         self.expression("dynset", &update)
     }
 
-    /// Skips the other rules of this base chain. Other base chains, such as a firewall's, still apply.
+    /// Skips the other rules of this base chain. Other base chains, such as a firewall's, still
+    /// apply.
     pub(crate) fn accept(self) -> Self {
         self.immediate(NFT_REG_VERDICT, &verdict(NF_ACCEPT, &Attributes::new()))
     }
@@ -515,13 +651,19 @@ impl Rule {
         self.immediate(NFT_REG_VERDICT, &jump_to(chain))
     }
 
-    /// Sets the reason for a rule that would surprise an operator. nft(8) shows it, and reads up to 127 bytes.
+    /// Sets the reason for a rule that would surprise an operator. nft(8) shows it, and reads up to
+    /// 127 bytes.
     pub(crate) fn because(self, comment: &'static str) -> Self {
-        Self { comment: Some(comment), ..self }
+        Self {
+            comment: Some(comment),
+            ..self
+        }
     }
 
     fn immediate(self, register: u32, data: &Attributes) -> Self {
-        let load = Attributes::new().number(NFTA_IMMEDIATE_DREG, register).nested(NFTA_IMMEDIATE_DATA, data);
+        let load = Attributes::new()
+            .number(NFTA_IMMEDIATE_DREG, register)
+            .nested(NFTA_IMMEDIATE_DATA, data);
         self.expression("immediate", &load)
     }
 
@@ -535,20 +677,31 @@ impl Rule {
     }
 
     fn expression(self, name: &str, data: &Attributes) -> Self {
-        let expression = Attributes::new().name(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data);
-        Self { expressions: self.expressions.nested(NFTA_LIST_ELEM, &expression), ..self }
+        let expression = Attributes::new()
+            .name(NFTA_EXPR_NAME, name)
+            .nested(NFTA_EXPR_DATA, data);
+        Self {
+            expressions: self.expressions.nested(NFTA_LIST_ELEM, &expression),
+            ..self
+        }
     }
 }
 
 /// The position of some bytes in a packet.
 fn payload(header: Header, offset: u32, length: u32) -> Attributes {
-    let position = Attributes::of(&[(NFTA_PAYLOAD_BASE, header as u32), (NFTA_PAYLOAD_OFFSET, offset)]);
+    let position = Attributes::of(&[
+        (NFTA_PAYLOAD_BASE, header as u32),
+        (NFTA_PAYLOAD_OFFSET, offset),
+    ]);
     position.number(NFTA_PAYLOAD_LEN, length)
 }
 
 /// NAT to the loaded address.
 fn nat(kind: u32, version: Version) -> Attributes {
-    let nat = Attributes::of(&[(NFTA_NAT_TYPE, kind), (NFTA_NAT_FAMILY, version.family.into())]);
+    let nat = Attributes::of(&[
+        (NFTA_NAT_TYPE, kind),
+        (NFTA_NAT_FAMILY, version.family.into()),
+    ]);
     nat.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
 }
 
@@ -563,9 +716,15 @@ pub(super) fn value(bytes: &[u8]) -> Attributes {
 
 /// The verdict that continues in a chain, and after it with the next rule.
 pub(super) fn jump_to(chain: &str) -> Attributes {
-    verdict(NFT_JUMP.cast_unsigned(), &Attributes::new().name(NFTA_VERDICT_CHAIN, chain))
+    verdict(
+        NFT_JUMP.cast_unsigned(),
+        &Attributes::new().name(NFTA_VERDICT_CHAIN, chain),
+    )
 }
 
 fn verdict(code: u32, details: &Attributes) -> Attributes {
-    Attributes::new().nested(NFTA_DATA_VERDICT, &details.clone().number(NFTA_VERDICT_CODE, code))
+    Attributes::new().nested(
+        NFTA_DATA_VERDICT,
+        &details.clone().number(NFTA_VERDICT_CODE, code),
+    )
 }

@@ -1,4 +1,5 @@
-//! The attributes of `nf_tables` messages, with the names and values of the kernel's `linux/netfilter/nf_tables.h`.
+//! The attributes of `nf_tables` messages, with the names and values of the kernel's
+//! `linux/netfilter/nf_tables.h`.
 
 pub(crate) const NFTA_BITWISE_SREG: u16 = 1;
 pub(crate) const NFTA_BITWISE_DREG: u16 = 2;

@@ -51,7 +51,11 @@ impl Version {
     pub(crate) const ALL: [Self; 2] = [Self::IPV4, Self::IPV6];
 
     pub(crate) fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::IPV4 } else { Self::IPV6 }
+        if address.is_ipv4() {
+            Self::IPV4
+        } else {
+            Self::IPV6
+        }
     }
 
     pub(crate) fn is_ipv4(self) -> bool {
@@ -59,7 +63,11 @@ impl Version {
     }
 
     pub(crate) fn any_address(self) -> IpAddr {
-        if self.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+        if self.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        }
     }
 
     pub(crate) fn has(self, address: IpAddr) -> bool {
@@ -76,11 +84,13 @@ impl Version {
         self,
         addresses: impl Iterator<Item = IpAddr>,
     ) -> impl Iterator<Item = Attributes> {
-        addresses.filter(move |address| self.has(*address)).map(|address| element(&octets(address)))
+        addresses
+            .filter(move |address| self.has(*address))
+            .map(|address| element(&octets(address)))
     }
 
-    /// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for
-    /// each part.
+    /// The type and the length of an address with a port. nft(8) numbers a concatenation of types
+    /// with six bits for each part.
     pub(crate) fn with_port(self) -> (u32, u32) {
         (self.address.0 << 6 | TYPE_PORT, self.address.1 + 4)
     }

@@ -5,23 +5,36 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing, reset, targets,
-    wait_until,
+    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing, reset,
+    targets, wait_until,
 };
 use crate::{ConnectFailure, Pool, ProxyReport, Rejection};
 use chinthe_config::{Balance, Timeouts};
 use chinthe_core::BackendId;
 
 fn with_connect_timeout(connect: Duration) -> Setup {
-    Setup { timeouts: Timeouts { connect, ..LONG_TIMEOUTS }, ..Setup::default() }
+    Setup {
+        timeouts: Timeouts {
+            connect,
+            ..LONG_TIMEOUTS
+        },
+        ..Setup::default()
+    }
 }
 
 fn failed(backend: u64, address: SocketAddr, reason: ConnectFailure) -> ProxyReport {
-    ProxyReport::ConnectFailed { backend: BackendId(backend), address, reason }
+    ProxyReport::ConnectFailed {
+        backend: BackendId(backend),
+        address,
+        reason,
+    }
 }
 
 fn overdue(backend: u64, address: SocketAddr) -> ProxyReport {
-    ProxyReport::ConnectOverdue { backend: BackendId(backend), address }
+    ProxyReport::ConnectOverdue {
+        backend: BackendId(backend),
+        address,
+    }
 }
 
 const NO_BACKEND: ProxyReport = ProxyReport::NoBackend { service: SERVICE };
@@ -47,9 +60,16 @@ fn a_fallback_target_serves_when_no_other_target_does() {
     let alive = Backend::greeting("alive");
     let targets = targets(&[(dead, 1), (alive.address, 1)]);
     let service = Service::start(&[(dead, 1), (dead, 1)]);
-    service.set_pool(&Pool { targets: vec![targets[0]], fallback: vec![targets[1]], ..Pool::default() });
+    service.set_pool(&Pool {
+        targets: vec![targets[0]],
+        fallback: vec![targets[1]],
+        ..Pool::default()
+    });
     assert_eq!(service.greeting(), "alive");
-    service.set_pool(&Pool { fallback: vec![targets[1]], ..Pool::default() });
+    service.set_pool(&Pool {
+        fallback: vec![targets[1]],
+        ..Pool::default()
+    });
     assert_eq!(service.greeting(), "alive");
 }
 
@@ -58,12 +78,21 @@ fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_
     let ((first, socket), second) = (refusing(), Backend::greeting("second"));
     let backends = [(first, 1), (second.address, 1)];
     let service = Service::start(&backends);
-    service.set_pool(&Pool { balance: Balance::First, targets: targets(&backends), ..Pool::default() });
+    service.set_pool(&Pool {
+        balance: Balance::First,
+        targets: targets(&backends),
+        ..Pool::default()
+    });
     let mut client = service.connect();
     wait_until(|| service.service_counters().retries >= 2 || service.shares() != [0, 0]);
     assert_eq!(service.shares(), [0, 0]);
     socket.listen(16).unwrap();
-    TcpListener::from(socket).accept().unwrap().0.write_all(b"first").unwrap();
+    TcpListener::from(socket)
+        .accept()
+        .unwrap()
+        .0
+        .write_all(b"first")
+        .unwrap();
     assert_eq!(read_to_end(&mut client), "first");
 }
 
@@ -75,7 +104,11 @@ fn with_first_a_client_waits_for_an_overdue_backend() {
     let mut targets = targets(&backends);
     // The client's own attempt must not count as the connection that fills the backend.
     targets[0].max_connections = Some(1);
-    service.set_pool(&Pool { balance: Balance::First, targets, ..Pool::default() });
+    service.set_pool(&Pool {
+        balance: Balance::First,
+        targets,
+        ..Pool::default()
+    });
     let mut client = service.connect();
     assert_eq!(service.report(), overdue(0, first.address));
     let loops = service.proxy.loop_counts()[0];
@@ -93,13 +126,17 @@ fn without_a_backend_the_client_receives_an_end_of_stream_even_if_it_has_sent_da
     assert_eq!(read_to_end(&mut client), "");
     assert_eq!(service.report(), NO_BACKEND);
     service.wait_until_idle();
-    assert_eq!(service.service_counters().rejected[Rejection::NoBackend as usize], 1);
+    assert_eq!(
+        service.service_counters().rejected[Rejection::NoBackend as usize],
+        1
+    );
 }
 
 #[test]
 fn when_all_backends_refuse_each_is_tried_once_before_the_pause() {
     let (dead, _socket) = refusing();
-    let service = with_connect_timeout(Duration::from_millis(250)).start(&[(dead, 1), (dead, 1), (dead, 2)]);
+    let service =
+        with_connect_timeout(Duration::from_millis(250)).start(&[(dead, 1), (dead, 1), (dead, 2)]);
     assert_eq!(service.greeting(), "");
     let mut tried: Vec<_> = (0..3)
         .map(|_| match service.report() {
@@ -128,7 +165,8 @@ fn the_last_backend_has_the_whole_connect_timeout() {
     let service = with_connect_timeout(Duration::from_secs(1)).start(&[(silent.address, 1)]);
     assert_eq!(service.greeting(), "");
     let timeout = failed(0, silent.address, ConnectFailure::Timeout);
-    // If this machine stalls, the timeout can expire before the worker checks whether the connect is overdue.
+    // If this machine stalls, the timeout can expire before the worker checks whether the connect
+    // is overdue.
     let first = service.report();
     if first != timeout {
         assert_eq!(first, overdue(0, silent.address));
@@ -155,7 +193,10 @@ fn after_a_short_connect_timeout_the_next_backend_is_tried() {
     let backends = [(silent.address, 1), (alive.address, 1)];
     let service = with_connect_timeout(Duration::from_millis(50)).start(&backends);
     assert_eq!(service.greeting(), "alive");
-    assert_eq!(service.report(), failed(0, silent.address, ConnectFailure::Timeout));
+    assert_eq!(
+        service.report(),
+        failed(0, silent.address, ConnectFailure::Timeout)
+    );
 }
 
 #[test]
@@ -166,5 +207,8 @@ fn a_reset_by_the_client_ends_the_attempts_to_connect() {
     wait_until(|| service.service_counters().active == 1);
     reset(client);
     service.wait_until_idle();
-    assert_eq!(service.service_counters().rejected[Rejection::ClientGone as usize], 1);
+    assert_eq!(
+        service.service_counters().rejected[Rejection::ClientGone as usize],
+        1
+    );
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, read_to_end, refusing, reset, targets,
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, read_to_end, refusing, reset,
+    targets,
 };
 use crate::{ConnectionRecord, End, Pool, Rejection};
 use chinthe_config::{self as config, Timeouts};
@@ -18,7 +19,12 @@ fn start(backend: SocketAddr, timeouts: Timeouts) -> Service {
     let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\nlog = 'connections'";
     let (config, _) = config::parse(text, "test").expect("it is valid");
     let logged = Some(Arc::new(config.services[0].clone()));
-    Setup { timeouts, logged, ..Setup::default() }.start(&[(backend, 1)])
+    Setup {
+        timeouts,
+        logged,
+        ..Setup::default()
+    }
+    .start(&[(backend, 1)])
 }
 
 fn record(service: &Service) -> ConnectionRecord {
@@ -43,10 +49,26 @@ fn a_record_has_client_backend_times_and_bytes() {
         (record.client, served.backend, served.address),
         (Some(address), BackendId(0), backend.address)
     );
-    assert_eq!((record.bytes.received, record.bytes.sent, record.retries), (5, 6, 0));
-    assert!(served.waited + served.connected_after <= record.duration, "{record:?}");
-    assert_eq!((record.end, record.service.name.as_str()), (End::Closed, "web"));
-    assert_eq!((record.backend_connections, record.service_connections, record.node_connections), (1, 1, 1));
+    assert_eq!(
+        (record.bytes.received, record.bytes.sent, record.retries),
+        (5, 6, 0)
+    );
+    assert!(
+        served.waited + served.connected_after <= record.duration,
+        "{record:?}"
+    );
+    assert_eq!(
+        (record.end, record.service.name.as_str()),
+        (End::Closed, "web")
+    );
+    assert_eq!(
+        (
+            record.backend_connections,
+            record.service_connections,
+            record.node_connections
+        ),
+        (1, 1, 1)
+    );
 }
 
 #[test]
@@ -71,14 +93,26 @@ fn the_end_of_a_connection_names_the_side_that_has_reset_it() {
 #[test]
 fn the_end_of_a_connection_names_the_timeout() {
     let (backend, connections) = Backend::manual();
-    let service = start(backend.address, Timeouts { client: SHORT, ..LONG_TIMEOUTS });
+    let service = start(
+        backend.address,
+        Timeouts {
+            client: SHORT,
+            ..LONG_TIMEOUTS
+        },
+    );
     let _client = service.connect();
     let mut server = connections.recv_timeout(LONG).unwrap();
     assert_eq!(server.read(&mut [0]).unwrap(), 0);
     drop(server);
     assert_eq!(record(&service).end, End::ClientTimeout);
 
-    let service = start(backend.address, Timeouts { server: SHORT, ..LONG_TIMEOUTS });
+    let service = start(
+        backend.address,
+        Timeouts {
+            server: SHORT,
+            ..LONG_TIMEOUTS
+        },
+    );
     let _client = service.connect();
     assert_eq!(record(&service).end, End::ServerTimeout);
 }
@@ -89,7 +123,10 @@ fn a_client_without_a_backend_has_a_record_too() {
     let service = start(address, LONG_TIMEOUTS);
     assert_eq!(read_to_end(&mut service.connect()), "");
     let record = record(&service);
-    assert_eq!((record.served, record.end), (None, End::Rejected(Rejection::NoBackend)));
+    assert_eq!(
+        (record.served, record.end),
+        (None, End::Rejected(Rejection::NoBackend))
+    );
 }
 
 #[test]
@@ -98,9 +135,15 @@ fn a_connection_that_is_cut_has_a_record() {
     let service = start(echo.address, LONG_TIMEOUTS);
     let mut client = service.connect();
     exchange_byte(&mut client);
-    service.set_pool(&Pool { closed: vec![echo.address], ..Pool::default() });
+    service.set_pool(&Pool {
+        closed: vec![echo.address],
+        ..Pool::default()
+    });
     assert_eq!(record(&service).end, End::BackendDown);
-    service.set_pool(&Pool { targets: targets(&[(echo.address, 1)]), ..Pool::default() });
+    service.set_pool(&Pool {
+        targets: targets(&[(echo.address, 1)]),
+        ..Pool::default()
+    });
     let mut client = service.connect();
     exchange_byte(&mut client);
     let Service { proxy, log, .. } = service;

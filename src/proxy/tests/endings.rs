@@ -10,8 +10,8 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, SilentBackend, exchange_byte, read_to_end, reset, targets,
-    wait_until,
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, SilentBackend, exchange_byte, read_to_end, reset,
+    targets, wait_until,
 };
 use crate::{Bytes, Ending, Pool, Rejection};
 use chinthe_config::Timeouts;
@@ -19,7 +19,14 @@ use chinthe_config::Timeouts;
 const SHORT: Duration = Duration::from_millis(150);
 
 fn with_timeouts(client: Duration, server: Duration) -> Setup {
-    Setup { timeouts: Timeouts { client, server, ..LONG_TIMEOUTS }, ..Setup::default() }
+    Setup {
+        timeouts: Timeouts {
+            client,
+            server,
+            ..LONG_TIMEOUTS
+        },
+        ..Setup::default()
+    }
 }
 
 #[test]
@@ -110,7 +117,10 @@ fn a_byte_in_one_direction_restarts_both_timeouts() {
 
 /// Reads to the end. Returns the error if the connection did not end with an end of stream.
 fn read_error(stream: &mut TcpStream) -> Option<ErrorKind> {
-    stream.read_to_end(&mut Vec::new()).err().map(|error| error.kind())
+    stream
+        .read_to_end(&mut Vec::new())
+        .err()
+        .map(|error| error.kind())
 }
 
 #[test]
@@ -161,7 +171,9 @@ fn a_reset_by_a_client_that_does_not_read_ends_the_connection() {
     let client = service.connect();
     let mut server = connections.recv_timeout(LONG).unwrap();
     // Fills all buffers.
-    server.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
+    server
+        .set_write_timeout(Some(Duration::from_millis(300)))
+        .unwrap();
     while server.write(&[0; 16 * 1024]).is_ok() {}
     reset(client);
     service.wait_until_idle();
@@ -184,7 +196,11 @@ fn clients_that_reset_their_connections_leave_no_local_port_in_use() {
     let backend = Backend::new(|mut stream| drop(stream.read_to_end(&mut Vec::new())));
     // An earlier test may have had a server at this port.
     let before = sockets_to(backend.address);
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(backend.address, 1)]);
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(backend.address, 1)]);
     for request in [&b""[..], b"GET / HTTP/1.1\r\n"] {
         for _ in 0..300 {
             let mut client = service.connect();
@@ -200,7 +216,11 @@ fn clients_that_reset_their_connections_leave_no_local_port_in_use() {
 #[test]
 fn a_client_that_has_reset_its_connection_in_the_queue_gets_no_backend() {
     let echo = Backend::echo();
-    let service = Setup { service_max_connections: Some(1), ..Setup::default() }.start(&[(echo.address, 1)]);
+    let service = Setup {
+        service_max_connections: Some(1),
+        ..Setup::default()
+    }
+    .start(&[(echo.address, 1)]);
     let mut first = service.connect();
     exchange_byte(&mut first);
     reset(service.connect());
@@ -209,7 +229,13 @@ fn a_client_that_has_reset_its_connection_in_the_queue_gets_no_backend() {
     exchange_byte(&mut last);
     assert_eq!(service.shares(), [2]);
     let counters = service.service_counters();
-    assert_eq!((counters.connections, counters.rejected[Rejection::ClientGone as usize]), (3, 1));
+    assert_eq!(
+        (
+            counters.connections,
+            counters.rejected[Rejection::ClientGone as usize]
+        ),
+        (3, 1)
+    );
 }
 
 #[test]
@@ -242,7 +268,11 @@ fn a_stop_cuts_connections_that_are_open_after_its_timeout() {
 }
 
 fn active(counters: &crate::Counters) -> u64 {
-    counters.services.values().map(|service| service.active).sum()
+    counters
+        .services
+        .values()
+        .map(|service| service.active)
+        .sum()
 }
 
 #[test]
@@ -280,7 +310,11 @@ fn a_client_that_is_connecting_to_a_closed_backend_gets_another_one() {
     let mut client = service.connect();
     wait_until(|| service.service_counters().connections == 1);
     let targets = targets(&[(silent.address, 1), (alive.address, 1)]).split_off(1);
-    service.set_pool(&Pool { targets, closed: vec![silent.address], ..Pool::default() });
+    service.set_pool(&Pool {
+        targets,
+        closed: vec![silent.address],
+        ..Pool::default()
+    });
     assert_eq!(read_to_end(&mut client), "alive");
 }
 
@@ -294,7 +328,9 @@ fn only_connections_to_an_abandoned_address_are_cut() {
     service.proxy.abandon_connections(None, &[other]);
     client.write_all(b"?").unwrap();
     server.read_exact(&mut [0]).unwrap();
-    service.proxy.abandon_connections(None, &[other, client.peer_addr().unwrap().ip()]);
+    service
+        .proxy
+        .abandon_connections(None, &[other, client.peer_addr().unwrap().ip()]);
     assert_eq!(read_to_end(&mut client), "");
     assert_eq!(read_to_end(&mut server), "");
     service.wait_until_idle();
@@ -317,7 +353,9 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
         read_to_end(&mut second);
     }
     fn give_up(mut client: TcpStream, server: TcpStream) {
-        client.set_read_timeout(Some(Duration::from_millis(1100))).unwrap();
+        client
+            .set_read_timeout(Some(Duration::from_millis(1100)))
+            .unwrap();
         client.read_exact(&mut [0]).unwrap_err();
         close_first(client, server);
     }
@@ -331,20 +369,39 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
     type Begin = fn(&mut TcpStream, &mut TcpStream);
     type Finish = fn(TcpStream, TcpStream);
     let rows: [(Begin, Finish, Ending, u64); 9] = [
-        (exchange, |client, server| close_first(server, client), Ending::Normal, 1),
+        (
+            exchange,
+            |client, server| close_first(server, client),
+            Ending::Normal,
+            1,
+        ),
         (request, give_up, Ending::NoReply, 0),
         // A port scanner.
         (|_, _| {}, close_first, Ending::Normal, 0),
         (exchange, reset_first, Ending::ClientReset, 1),
-        (request, |client, server| reset_first(server, client), Ending::BackendReset, 0),
-        (request, |client, server| close_first(server, client), Ending::NoReply, 0),
+        (
+            request,
+            |client, server| reset_first(server, client),
+            Ending::BackendReset,
+            0,
+        ),
+        (
+            request,
+            |client, server| close_first(server, client),
+            Ending::NoReply,
+            0,
+        ),
         (request, await_timeout, Ending::ReplyTimeout, 0),
         (exchange, await_timeout, Ending::IdleTimeout, 1),
         (|_, _| {}, await_timeout, Ending::IdleTimeout, 0),
     ];
     for (row, (begin, finish, expected, replies)) in rows.into_iter().enumerate() {
         let times_out = matches!(expected, Ending::ReplyTimeout | Ending::IdleTimeout);
-        let timeout = if times_out { Duration::from_secs(1) } else { LONG };
+        let timeout = if times_out {
+            Duration::from_secs(1)
+        } else {
+            LONG
+        };
         let (backend, connections) = Backend::manual();
         let service = with_timeouts(timeout, timeout).start(&[(backend.address, 1)]);
         let mut client = service.connect();
@@ -354,9 +411,20 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
         finish(client, server);
         wait_until(|| service.backend_counters(0).endings.contains(&1));
         let counted = service.backend_counters(0);
-        let ending = Ending::VARIANTS.iter().zip(counted.endings).find(|(_, count)| *count == 1);
-        assert_eq!((ending, counted.replies), (Some((&expected, 1)), replies), "row {row}");
-        assert_eq!(service.service_counters().first_byte.count(), replies, "row {row}");
+        let ending = Ending::VARIANTS
+            .iter()
+            .zip(counted.endings)
+            .find(|(_, count)| *count == 1);
+        assert_eq!(
+            (ending, counted.replies),
+            (Some((&expected, 1)), replies),
+            "row {row}"
+        );
+        assert_eq!(
+            service.service_counters().first_byte.count(),
+            replies,
+            "row {row}"
+        );
     }
 }
 
@@ -367,12 +435,31 @@ fn the_list_has_each_open_connection_once_with_its_backend_and_bytes() {
     // More than a worker lists in one step.
     let mut clients: Vec<TcpStream> = (0..150).map(|_| service.connect()).collect();
     clients.iter_mut().for_each(exchange_byte);
-    let list = || service.proxy.list_connections(None).iter().collect::<Vec<_>>();
+    let list = || {
+        service
+            .proxy
+            .list_connections(None)
+            .iter()
+            .collect::<Vec<_>>()
+    };
     // The kernel counts a sent byte when the client has acknowledged it.
-    wait_until(|| list().iter().all(|open| open.bytes == Bytes { received: 1, sent: 1 }));
-    let mut listed: Vec<_> = list().iter().map(|open| (open.client, open.backend.unwrap().1)).collect();
-    let mut expected: Vec<_> =
-        clients.iter().map(|client| (client.local_addr().unwrap(), backend.address)).collect();
+    wait_until(|| {
+        list().iter().all(|open| {
+            open.bytes
+                == Bytes {
+                    received: 1,
+                    sent: 1,
+                }
+        })
+    });
+    let mut listed: Vec<_> = list()
+        .iter()
+        .map(|open| (open.client, open.backend.unwrap().1))
+        .collect();
+    let mut expected: Vec<_> = clients
+        .iter()
+        .map(|client| (client.local_addr().unwrap(), backend.address))
+        .collect();
     listed.sort();
     expected.sort();
     assert_eq!(listed, expected);

@@ -13,8 +13,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::SockRef;
 
 use crate::{
-    BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, ProxyReport, ServiceCounters,
-    ServicePlan, SourceLimits, Target, listen,
+    BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, ProxyReport,
+    ServiceCounters, ServicePlan, SourceLimits, Target, listen,
 };
 use chinthe_config::{self as config, IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
@@ -23,8 +23,12 @@ use chinthe_core::{BackendId, ServiceId};
 pub(super) const LONG: Duration = Duration::from_secs(20);
 
 /// Clients do not wait for a backend.
-pub(super) const LONG_TIMEOUTS: Timeouts =
-    Timeouts { connect: LONG, client: LONG, server: LONG, queue: Duration::ZERO };
+pub(super) const LONG_TIMEOUTS: Timeouts = Timeouts {
+    connect: LONG,
+    client: LONG,
+    server: LONG,
+    queue: Duration::ZERO,
+};
 
 /// The id of the service in most tests.
 pub(super) const SERVICE: ServiceId = ServiceId(7);
@@ -66,7 +70,12 @@ impl Default for Setup {
 }
 
 pub(super) fn settings() -> config::Proxy {
-    config::Proxy { workers: None, max_connections: None, backlog: 4096, congestion_control: None }
+    config::Proxy {
+        workers: None,
+        max_connections: None,
+        backlog: 4096,
+        congestion_control: None,
+    }
 }
 
 impl Setup {
@@ -75,8 +84,10 @@ impl Setup {
         let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut listeners = Vec::new();
         for _ in 0..self.workers {
-            let listener =
-                listen(address, 4096, None, |socket, address| socket.bind(&address.into())).unwrap();
+            let listener = listen(address, 4096, None, |socket, address| {
+                socket.bind(&address.into())
+            })
+            .unwrap();
             address = listener.local_addr().unwrap().as_socket().unwrap();
             listeners.push(vec![(SERVICE, listener)]);
         }
@@ -84,7 +95,10 @@ impl Setup {
         let service = ServicePlan {
             id: SERVICE,
             max_connections: self.service_max_connections,
-            source_limits: SourceLimits { open: self.max_connections_per_source, rate: None },
+            source_limits: SourceLimits {
+                open: self.max_connections_per_source,
+                rate: None,
+            },
             allow: self.allow.into(),
             deny: self.deny.into(),
             accept_proxy: self.accept_proxy.into(),
@@ -102,18 +116,29 @@ impl Setup {
         let write = move |record| {
             let _ = sender.send(record);
         };
-        let plan = Plan { services: vec![service] };
+        let plan = Plan {
+            services: vec![service],
+        };
         let proxy = Proxy::start(plan, listeners, self.settings, report, write).unwrap();
-        let service = Service { proxy, address, reports, log };
-        service.set_pool(&Pool { targets, ..Pool::default() });
+        let service = Service {
+            proxy,
+            address,
+            reports,
+            log,
+        };
+        service.set_pool(&Pool {
+            targets,
+            ..Pool::default()
+        });
         service
     }
 }
 
 /// Targets with these addresses and weights. Their backend ids are 0, 1, 2 and so on.
 pub(super) fn targets(backends: &[(SocketAddr, u16)]) -> Vec<Target> {
-    let target =
-        |(id, (address, weight)): (u64, &(SocketAddr, u16))| Target::new(BackendId(id), *address, *weight);
+    let target = |(id, (address, weight)): (u64, &(SocketAddr, u16))| {
+        Target::new(BackendId(id), *address, *weight)
+    };
     (0..).zip(backends).map(target).collect()
 }
 
@@ -127,12 +152,17 @@ impl Service {
         self.apply(|proxy| proxy.set_pools(Pools::from([(SERVICE, pool.clone())])));
     }
 
-    /// Calls `change` until every worker has applied it: the loop that was running and the next one are over.
+    /// Calls `change` until every worker has applied it: the loop that was running and the next one
+    /// are over.
     pub(super) fn apply(&self, change: impl Fn(&Proxy)) {
         let before = self.proxy.loop_counts();
         wait_until(|| {
             change(&self.proxy);
-            self.proxy.loop_counts().iter().zip(&before).all(|(now, before)| *now >= before + 2)
+            self.proxy
+                .loop_counts()
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| *now >= before + 2)
         });
     }
 
@@ -159,7 +189,11 @@ impl Service {
 
     /// Connections established to each backend, ordered by id.
     pub(super) fn shares(&self) -> Vec<u64> {
-        self.counters().backends.values().map(|backend| backend.connections).collect()
+        self.counters()
+            .backends
+            .values()
+            .map(|backend| backend.connections)
+            .collect()
     }
 
     pub(super) fn report(&self) -> ProxyReport {
@@ -170,8 +204,14 @@ impl Service {
     pub(super) fn wait_until_idle(&self) {
         wait_until(|| {
             let counters = self.counters();
-            counters.services.values().all(|service| service.active == 0)
-                && counters.backends.values().all(|backend| backend.active == 0)
+            counters
+                .services
+                .values()
+                .all(|service| service.active == 0)
+                && counters
+                    .backends
+                    .values()
+                    .all(|backend| backend.active == 0)
         });
     }
 }
@@ -210,9 +250,12 @@ impl Backend {
         let (stop, serve) = (Arc::clone(&stopping), Arc::new(serve));
         let thread = std::thread::spawn(move || {
             loop {
-                // A blocked `accept` would reserve a file descriptor, and some tests need the last one.
+                // A blocked `accept` would reserve a file descriptor, and some tests need the last
+                // one.
                 let _ = poll(&mut [PollFd::new(&listener, PollFlags::IN)], None);
-                let Ok((stream, _)) = listener.accept() else { continue };
+                let Ok((stream, _)) = listener.accept() else {
+                    continue;
+                };
                 if stop.load(Ordering::SeqCst) {
                     return;
                 }
@@ -222,7 +265,11 @@ impl Backend {
                 std::thread::spawn(move || serve(stream));
             }
         });
-        Self { address, stopping, thread: Some(thread) }
+        Self {
+            address,
+            stopping,
+            thread: Some(thread),
+        }
     }
 
     /// Sends `greeting` and closes the connection.
@@ -245,7 +292,10 @@ impl Backend {
     /// Passes its connections to the test.
     pub(super) fn manual() -> (Self, Receiver<TcpStream>) {
         let (sender, connections) = mpsc::sync_channel(100);
-        (Self::new(move |stream| sender.send(stream).unwrap()), connections)
+        (
+            Self::new(move |stream| sender.send(stream).unwrap()),
+            connections,
+        )
     }
 }
 
@@ -262,7 +312,9 @@ impl Drop for Backend {
 /// An address that refuses connections. The socket reserves it.
 pub(super) fn refusing() -> (SocketAddr, socket2::Socket) {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    socket
+        .bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())
+        .unwrap();
     (socket.local_addr().unwrap().as_socket().unwrap(), socket)
 }
 
@@ -275,17 +327,25 @@ pub(super) struct SilentBackend {
 
 impl SilentBackend {
     pub(super) fn new() -> Self {
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+        let socket =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket
+            .bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())
+            .unwrap();
         socket.listen(0).unwrap();
         let listener = TcpListener::from(socket);
         let address = listener.local_addr().unwrap();
         let mut queued = Vec::new();
-        // On the loopback interface an answer arrives immediately. A timeout means that the queue is full.
+        // On the loopback interface an answer arrives immediately. A timeout means that the queue
+        // is full.
         while let Ok(client) = TcpStream::connect_timeout(&address, Duration::from_millis(300)) {
             queued.push(client);
         }
-        Self { address, listener, queued }
+        Self {
+            address,
+            listener,
+            queued,
+        }
     }
 
     /// Empties the queue and accepts the next connection.
@@ -299,7 +359,9 @@ impl SilentBackend {
 
 /// Closes `stream` with a reset.
 pub(super) fn reset(stream: TcpStream) {
-    SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+    SockRef::from(&stream)
+        .set_linger(Some(Duration::ZERO))
+        .unwrap();
     drop(stream);
 }
 
@@ -310,15 +372,25 @@ pub(super) fn in_own_process(test: &str, body: impl FnOnce()) {
         return body();
     }
     let program = std::env::current_exe().unwrap();
-    let output = Command::new(program).args(["--exact", test]).env(IS_OWN_PROCESS, "1").output().unwrap();
+    let output = Command::new(program)
+        .args(["--exact", test])
+        .env(IS_OWN_PROCESS, "1")
+        .output()
+        .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
+    assert!(
+        output.status.success() && stdout.contains("1 passed"),
+        "{stdout}"
+    );
 }
 
 pub(super) fn wait_until(condition: impl Fn() -> bool) {
     let deadline = Instant::now() + LONG;
     while !condition() {
-        assert!(Instant::now() < deadline, "the condition did not become true within {LONG:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the condition did not become true within {LONG:?}"
+        );
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }

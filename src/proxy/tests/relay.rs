@@ -30,7 +30,9 @@ fn a_backend_may_send_first() {
 fn a_client_receives_the_answer_after_it_has_closed_its_direction() {
     let backend = Backend::new(|mut stream| {
         let question = read_to_end(&mut stream);
-        stream.write_all(question.to_uppercase().as_bytes()).unwrap();
+        stream
+            .write_all(question.to_uppercase().as_bytes())
+            .unwrap();
     });
     let service = Service::start(&[(backend.address, 1)]);
     let mut client = service.connect();
@@ -59,7 +61,8 @@ fn a_backend_receives_data_after_it_has_closed_its_direction() {
 #[test]
 fn eight_megabytes_in_each_direction_at_once_arrive_unchanged() {
     const SIZE: usize = 8 << 20;
-    let sample = |seed: usize| -> Vec<u8> { (0..SIZE).map(|i| ((i ^ i >> 8) + seed) as u8).collect() };
+    let sample =
+        |seed: usize| -> Vec<u8> { (0..SIZE).map(|i| ((i ^ i >> 8) + seed) as u8).collect() };
     let backend = Backend::new(move |mut stream| {
         let mut writer = stream.try_clone().unwrap();
         let sending = std::thread::spawn(move || {
@@ -93,7 +96,9 @@ fn a_client_that_does_not_read_stops_the_backend_and_later_receives_everything()
     const BOUND: usize = 48 << 20;
     let (sender, total_sent) = mpsc::sync_channel(1);
     let backend = Backend::new(move |mut stream| {
-        stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+        stream
+            .set_write_timeout(Some(Duration::from_millis(500)))
+            .unwrap();
         let chunk = [7; 16 * 1024];
         let mut total = 0;
         while total < 2 * BOUND {
@@ -107,7 +112,10 @@ fn a_client_that_does_not_read_stops_the_backend_and_later_receives_everything()
     let service = Service::start(&[(backend.address, 1)]);
     let mut client = service.connect();
     let sent = total_sent.recv_timeout(LONG).unwrap();
-    assert!(sent < BOUND, "{sent} bytes accepted for a client that does not read");
+    assert!(
+        sent < BOUND,
+        "{sent} bytes accepted for a client that does not read"
+    );
     let mut received = Vec::new();
     client.read_to_end(&mut received).unwrap();
     assert_eq!(received.len(), sent);

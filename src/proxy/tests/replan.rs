@@ -9,7 +9,8 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::harness::{
-    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end, wait_until,
+    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end,
+    wait_until,
 };
 use crate::{Listeners, Plan, Pool, Pools, Rejection, ServicePlan, SourceLimits, Target, listen};
 use chinthe_config::Timeouts;
@@ -38,13 +39,26 @@ fn plan(
         timeouts,
         backends,
     };
-    let pool = Pool { targets, ..Pool::default() };
-    (Plan { services: vec![service] }, Pools::from([(id, pool)]))
+    let pool = Pool {
+        targets,
+        ..Pool::default()
+    };
+    (
+        Plan {
+            services: vec![service],
+        },
+        Pools::from([(id, pool)]),
+    )
 }
 
 impl Service {
     /// Returns after every worker uses the new plan.
-    fn replan(&self, backends: &[(u64, SocketAddr)], timeouts: Timeouts, max_connections: Option<usize>) {
+    fn replan(
+        &self,
+        backends: &[(u64, SocketAddr)],
+        timeouts: Timeouts,
+        max_connections: Option<usize>,
+    ) {
         self.apply(|proxy| {
             let (plan, pools) = plan(SERVICE, backends, timeouts, max_connections);
             proxy.replan(plan, pools, Listeners::default());
@@ -63,24 +77,43 @@ impl Service {
     /// Each backend's id, connections and open connections.
     fn backends(&self) -> Vec<(u64, u64, u64)> {
         let counters = self.counters();
-        counters.backends.iter().map(|(id, counters)| (id.0, counters.connections, counters.active)).collect()
+        counters
+            .backends
+            .iter()
+            .map(|(id, counters)| (id.0, counters.connections, counters.active))
+            .collect()
     }
 }
 
 #[test]
 fn a_backend_that_stays_keeps_its_counters_and_a_removed_one_loses_them() {
-    let (one, two, three) = (Backend::greeting("one"), Backend::greeting("two"), Backend::greeting("three"));
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(one.address, 1), (two.address, 1)]);
+    let (one, two, three) = (
+        Backend::greeting("one"),
+        Backend::greeting("two"),
+        Backend::greeting("three"),
+    );
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(one.address, 1), (two.address, 1)]);
     (0..10).for_each(|_| drop(service.greeting()));
     service.wait_until_idle();
     assert_eq!(service.backends(), [(0, 5, 0), (1, 5, 0)]);
     service.replan(&[(7, three.address), (1, two.address)], LONG_TIMEOUTS, None);
     assert_eq!(service.backends(), [(1, 5, 0), (7, 0, 0)]);
     let greetings: Vec<String> = (0..10).map(|_| service.greeting()).collect();
-    assert!(!greetings.iter().any(|greeting| greeting == "one"), "{greetings:?}");
+    assert!(
+        !greetings.iter().any(|greeting| greeting == "one"),
+        "{greetings:?}"
+    );
     service.wait_until_idle();
     assert_eq!(service.backends(), [(1, 10, 0), (7, 5, 0)]);
-    assert_eq!(service.service_counters().connections, 20, "the service keeps its counters");
+    assert_eq!(
+        service.service_counters().connections,
+        20,
+        "the service keeps its counters"
+    );
 }
 
 #[test]
@@ -104,20 +137,36 @@ fn new_timeouts_apply_to_open_connections() {
     let mut open = service.connect();
     wait_until(|| service.backend_counters(0).active == 1);
     let short = Duration::from_millis(20);
-    service.replan(&[(0, quiet.address)], Timeouts { client: short, server: short, ..LONG_TIMEOUTS }, None);
+    service.replan(
+        &[(0, quiet.address)],
+        Timeouts {
+            client: short,
+            server: short,
+            ..LONG_TIMEOUTS
+        },
+        None,
+    );
     assert_eq!(read_to_end(&mut open), "");
 }
 
 #[test]
 fn a_higher_limit_admits_the_client_that_waits() {
     let echo = Backend::echo();
-    let service = Setup { service_max_connections: Some(1), ..Setup::default() }.start(&[(echo.address, 1)]);
+    let service = Setup {
+        service_max_connections: Some(1),
+        ..Setup::default()
+    }
+    .start(&[(echo.address, 1)]);
     let _first = service.connect();
     wait_until(|| service.service_counters().active == 1);
     let mut second = service.connect();
     second.write_all(b"b").unwrap();
     wait_until(|| service.counters().accept_pauses > 0);
-    assert_eq!(service.service_counters().active, 1, "the second client waits");
+    assert_eq!(
+        service.service_counters().active,
+        1,
+        "the second client waits"
+    );
     service.replan(&[(0, echo.address)], LONG_TIMEOUTS, Some(2));
     second.read_exact(&mut [0]).unwrap();
 }
@@ -125,7 +174,11 @@ fn a_higher_limit_admits_the_client_that_waits() {
 #[test]
 fn a_hundred_plans_lose_no_client() {
     let (one, two) = (Backend::greeting("one"), Backend::greeting("two"));
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(one.address, 1), (two.address, 1)]);
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(one.address, 1), (two.address, 1)]);
     let (address, done) = (service.address, Arc::new(AtomicBool::new(false)));
     let clients: Vec<_> = (0..4)
         .map(|_| {
@@ -145,10 +198,16 @@ fn a_hundred_plans_lose_no_client() {
         service.replan(&[(id, one.address), (1, two.address)], LONG_TIMEOUTS, None);
     }
     done.store(true, Ordering::Relaxed);
-    let served: u64 = clients.into_iter().map(|client| client.join().unwrap()).sum();
+    let served: u64 = clients
+        .into_iter()
+        .map(|client| client.join().unwrap())
+        .sum();
     service.wait_until_idle();
     assert_eq!(service.service_counters().connections, served);
-    assert_eq!(service.service_counters().rejected, [0; Rejection::VARIANTS.len()]);
+    assert_eq!(
+        service.service_counters().rejected,
+        [0; Rejection::VARIANTS.len()]
+    );
     assert_eq!(service.counters().backends.len(), 2);
 }
 
@@ -164,8 +223,10 @@ fn a_new_service_is_served_and_open_connections_of_a_removed_service_continue() 
     let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 16, None, bind).unwrap();
     let address = listener.local_addr().unwrap().as_socket().unwrap();
     let (plan, pools) = plan(NEW, &[(5, named.address)], LONG_TIMEOUTS, None);
-    let listeners =
-        Listeners { opened: vec![vec![(NEW, listener)]], closed: vec![(SERVICE, service.address)] };
+    let listeners = Listeners {
+        opened: vec![vec![(NEW, listener)]],
+        closed: vec![(SERVICE, service.address)],
+    };
     service.proxy.replan(plan, pools, listeners);
     assert_eq!(read_to_end(&mut connect(address)), "named");
     wait_until(|| TcpStream::connect(service.address).is_err());
@@ -173,5 +234,9 @@ fn a_new_service_is_served_and_open_connections_of_a_removed_service_continue() 
     drop(open);
     service.wait_until_idle();
     assert_eq!(service.counters().services[&NEW].connections, 1);
-    assert_eq!(service.service_counters().bytes.received, 2, "the removed service still counts");
+    assert_eq!(
+        service.service_counters().bytes.received,
+        2,
+        "the removed service still counts"
+    );
 }

@@ -21,7 +21,9 @@ fn misbehave(mut stream: TcpStream, seed: usize) {
             2 | 3 => drop(stream.write_all(b"hello")),
             4 => drop(stream.shutdown(Shutdown::Write)),
             5 => {
-                stream.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
+                stream
+                    .set_read_timeout(Some(Duration::from_millis(5)))
+                    .unwrap();
                 let _ = stream.read(&mut buffer);
                 stream.set_read_timeout(Some(LONG)).unwrap();
             }
@@ -39,9 +41,19 @@ fn random_behaviour_of_both_sides_leaves_no_connection_open() {
     const CLIENTS: usize = 1024;
     let number = AtomicUsize::new(0);
     let backend = Backend::new(move |stream| {
-        misbehave(stream, number.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9E37_79B9) >> 3);
+        misbehave(
+            stream,
+            number
+                .fetch_add(1, Ordering::Relaxed)
+                .wrapping_mul(0x9E37_79B9)
+                >> 3,
+        );
     });
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(backend.address, 1)]);
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(backend.address, 1)]);
     let address = service.address;
     std::thread::scope(|scope| {
         for first in (0..CLIENTS).step_by(32) {
@@ -70,7 +82,14 @@ fn without_file_descriptors_clients_wait_and_the_worker_sleeps() {
 }
 
 fn use_all_descriptors() {
-    setrlimit(Resource::Nofile, Rlimit { current: Some(64), maximum: Some(64) }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(64),
+            maximum: Some(64),
+        },
+    )
+    .unwrap();
     let echo = Backend::echo();
     let service = Setup::default().start(&[(echo.address, 1)]);
 
@@ -82,9 +101,15 @@ fn use_all_descriptors() {
     let mut client = service.connect();
     client.write_all(b"a").unwrap();
     wait_until(|| service.counters().accept_pauses >= 1);
-    let (loops, pauses) = (service.proxy.loop_counts()[0], service.counters().accept_pauses);
+    let (loops, pauses) = (
+        service.proxy.loop_counts()[0],
+        service.counters().accept_pauses,
+    );
     wait_until(|| service.counters().accept_pauses >= pauses + 3);
-    let (loops, pauses) = (service.proxy.loop_counts()[0] - loops, service.counters().accept_pauses - pauses);
+    let (loops, pauses) = (
+        service.proxy.loop_counts()[0] - loops,
+        service.counters().accept_pauses - pauses,
+    );
     assert!(loops <= 4 * pauses, "{loops} loops for {pauses} pauses");
 
     // One descriptor for the client and none for its backend: the client is rejected and counted.

@@ -33,7 +33,10 @@ fn assert_receives(stream: &mut TcpStream, expected: &[u8]) {
         if count == 0 {
             break;
         }
-        assert!(expected[position..].starts_with(&buffer[..count]), "wrong bytes after position {position}");
+        assert!(
+            expected[position..].starts_with(&buffer[..count]),
+            "wrong bytes after position {position}"
+        );
         position += count;
     }
     assert_eq!(position, expected.len());
@@ -58,7 +61,11 @@ fn a_thousand_downloads_with_an_immediate_end_of_stream_arrive_complete() {
     let bytes = random_bytes(3_000_000);
     let sent = Arc::clone(&bytes);
     let backend = Backend::new(move |mut stream| stream.write_all(&sent).unwrap());
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(backend.address, 1)]);
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(backend.address, 1)]);
     let address = service.address;
     repeat(1000, || assert_receives(&mut connect(address), &bytes));
     service.wait_until_idle();
@@ -73,7 +80,11 @@ fn a_thousand_uploads_that_end_with_a_half_close_are_answered() {
         assert_receives(&mut stream, &expected);
         stream.write_all(b"got it").unwrap();
     });
-    let service = Setup { workers: 2, ..Setup::default() }.start(&[(backend.address, 1)]);
+    let service = Setup {
+        workers: 2,
+        ..Setup::default()
+    }
+    .start(&[(backend.address, 1)]);
     let address = service.address;
     repeat(1000, || {
         let mut client = connect(address);
@@ -86,7 +97,13 @@ fn a_thousand_uploads_that_end_with_a_half_close_are_answered() {
 
 #[test]
 fn transfers_that_switch_between_copying_and_splicing_arrive_complete() {
-    for settings in [settings(), config::Proxy { congestion_control: Some("reno".into()), ..settings() }] {
+    for settings in [
+        settings(),
+        config::Proxy {
+            congestion_control: Some("reno".into()),
+            ..settings()
+        },
+    ] {
         transfer_in_both_directions(settings);
     }
 }
@@ -110,7 +127,11 @@ fn transfer_in_both_directions(settings: config::Proxy) {
         assert_receives(&mut stream, &expected);
         sending.join().unwrap();
     });
-    let service = Setup { settings, ..Setup::default() }.start(&[(backend.address, 1)]);
+    let service = Setup {
+        settings,
+        ..Setup::default()
+    }
+    .start(&[(backend.address, 1)]);
     let mut client = service.connect();
     let (mut sender, sent) = (client.try_clone().unwrap(), Arc::clone(&bytes));
     let sending = std::thread::spawn(move || {
@@ -143,7 +164,9 @@ fn a_slow_reader_stops_its_sender_and_later_receives_everything() {
     let service = Service::start(&[(backend.address, 1)]);
     let mut client = service.connect();
     let mut server = connections.recv_timeout(LONG).unwrap();
-    server.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+    server
+        .set_write_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
     let chunk = vec![7; 64 * 1024];
     let mut sent = 0;
     while let Ok(count) = server.write(&chunk) {
@@ -152,7 +175,10 @@ fn a_slow_reader_stops_its_sender_and_later_receives_everything() {
     // The socket buffers of two connections, and one pipe between them.
     let max = 2 * (max_kernel_buffer("tcp_rmem") + max_kernel_buffer("tcp_wmem")) + PIPE_SIZE;
     assert!(sent <= max, "{sent} bytes in flight, more than {max}");
-    assert!(sent > PIPE_SIZE, "only {sent} bytes in flight: the data was not spliced");
+    assert!(
+        sent > PIPE_SIZE,
+        "only {sent} bytes in flight: the data was not spliced"
+    );
     drop(server);
     let mut received = 0;
     let mut buffer = vec![0; 64 * 1024];
@@ -179,7 +205,9 @@ fn more_slow_readers_than_pipes_receive_everything() {
         let _ = stream.write_all(&sent);
     });
     let service = Service::start(&[(backend.address, 1)]);
-    let mut clients: Vec<TcpStream> = (0..100).map(|_| connect_with_small_buffer(service.address)).collect();
+    let mut clients: Vec<TcpStream> = (0..100)
+        .map(|_| connect_with_small_buffer(service.address))
+        .collect();
     wait_until(|| service.backend_counters(0).connections == 100);
     for client in &mut clients {
         assert_receives(client, &bytes);
@@ -197,17 +225,22 @@ fn connect_with_small_buffer(address: SocketAddr) -> TcpStream {
     socket.into()
 }
 
-/// The second 50,000 connections need no more memory than the first. In its own process, because memory and file
-/// descriptors are those of the whole process.
+/// The second 50,000 connections need no more memory than the first. In its own process, because
+/// memory and file descriptors are those of the whole process.
 #[test]
 fn a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory() {
     in_own_process(
         "tests::transfers::a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory",
         || {
             const HALF: usize = 50_000;
-            // Each pair of addresses has too few ports, because closed connections block theirs for a minute.
+            // Each pair of addresses has too few ports, because closed connections block theirs for
+            // a minute.
             let backends: Vec<_> = (0..4).map(|_| (answering_backend(), 1)).collect();
-            let service = Setup { workers: 2, ..Setup::default() }.start(&backends);
+            let service = Setup {
+                workers: 2,
+                ..Setup::default()
+            }
+            .start(&backends);
             let (address, number) = (service.address, AtomicUsize::new(0));
             let exchange = || {
                 let source = 1 + number.fetch_add(1, Ordering::Relaxed) % 8;
@@ -223,7 +256,10 @@ fn a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory() {
             service.wait_until_idle();
             let after = resident_memory();
             assert_eq!(service.shares(), [25_000; 4]);
-            assert!(after <= before + (1 << 20), "memory grew from {before} to {after} bytes");
+            assert!(
+                after <= before + (1 << 20),
+                "memory grew from {before} to {after} bytes"
+            );
             // The proxy counts a connection as closed just before it closes the sockets.
             wait_until(|| open_descriptors() == descriptors);
         },
@@ -259,6 +295,9 @@ fn open_descriptors() -> usize {
 /// In bytes.
 fn resident_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
     1024 * line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
 }

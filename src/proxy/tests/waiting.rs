@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use strum::VariantArray;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets, wait_until,
+    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets,
+    wait_until,
 };
 use crate::{Pool, ProxyReport, Rejection, Target};
 use chinthe_config::Timeouts;
@@ -15,12 +16,21 @@ use chinthe_config::Timeouts;
 /// A service whose backends have not been checked yet.
 fn unchecked(setup: Setup) -> Service {
     let service = setup.start(&[]);
-    service.set_pool(&Pool { has_unchecked: true, ..Pool::default() });
+    service.set_pool(&Pool {
+        has_unchecked: true,
+        ..Pool::default()
+    });
     service
 }
 
 fn with_queue_timeout(queue: Duration) -> Setup {
-    Setup { timeouts: Timeouts { queue, ..LONG_TIMEOUTS }, ..Setup::default() }
+    Setup {
+        timeouts: Timeouts {
+            queue,
+            ..LONG_TIMEOUTS
+        },
+        ..Setup::default()
+    }
 }
 
 fn wait_for_waiting(service: &Service, clients: u64) {
@@ -30,16 +40,29 @@ fn wait_for_waiting(service: &Service, clients: u64) {
 #[test]
 fn a_client_that_arrives_before_the_first_health_check_is_served_after_it() {
     let alive = Backend::greeting("alive");
-    let service = unchecked(Setup { workers: 2, ..with_queue_timeout(LONG) });
+    let service = unchecked(Setup {
+        workers: 2,
+        ..with_queue_timeout(LONG)
+    });
     let mut clients: Vec<_> = (0..8).map(|_| service.connect()).collect();
     wait_for_waiting(&service, 8);
     assert_eq!(service.service_counters().active, 8);
-    service.set_pool(&Pool { targets: targets(&[(alive.address, 1)]), ..Pool::default() });
-    assert!(clients.iter_mut().all(|client| read_to_end(client) == "alive"));
+    service.set_pool(&Pool {
+        targets: targets(&[(alive.address, 1)]),
+        ..Pool::default()
+    });
+    assert!(
+        clients
+            .iter_mut()
+            .all(|client| read_to_end(client) == "alive")
+    );
     drop(clients);
     service.wait_until_idle();
     assert_eq!(
-        (service.service_counters().waiting, service.service_counters().rejected),
+        (
+            service.service_counters().waiting,
+            service.service_counters().rejected
+        ),
         (0, [0; Rejection::VARIANTS.len()])
     );
 }
@@ -51,8 +74,14 @@ fn the_first_client_gets_the_first_backend_although_it_has_waited() {
     let mut client = service.connect();
     wait_for_waiting(&service, 1);
     let targets = targets(&backends.each_ref().map(|backend| (backend.address, 1)));
-    service.set_pool(&Pool { targets, ..Pool::default() });
-    assert_eq!([read_to_end(&mut client), service.greeting()], ["one", "two"]);
+    service.set_pool(&Pool {
+        targets,
+        ..Pool::default()
+    });
+    assert_eq!(
+        [read_to_end(&mut client), service.greeting()],
+        ["one", "two"]
+    );
 }
 
 #[test]
@@ -63,7 +92,11 @@ fn a_worker_sleeps_while_its_clients_wait() {
     let (started, before) = (Instant::now(), service.proxy.loop_counts()[0]);
     // A sleeping worker wakes up once per second.
     wait_until(|| service.proxy.loop_counts()[0] >= before + 2);
-    assert!(started.elapsed() > Duration::from_millis(500), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() > Duration::from_millis(500),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[test]
@@ -75,7 +108,10 @@ fn a_client_that_closes_or_resets_its_connection_does_not_wait_any_more() {
     reset(resetting);
     wait_for_waiting(&service, 1);
     assert_eq!(service.service_counters().active, 1);
-    assert_eq!(service.service_counters().rejected[Rejection::ClientGone as usize], 2);
+    assert_eq!(
+        service.service_counters().rejected[Rejection::ClientGone as usize],
+        2
+    );
     drop(staying);
     service.wait_until_idle();
 }
@@ -88,16 +124,28 @@ fn a_client_that_has_sent_its_whole_request_is_served_after_the_wait() {
     client.write_all(b"request").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     wait_for_waiting(&service, 1);
-    service.set_pool(&Pool { targets: targets(&[(echo.address, 1)]), ..Pool::default() });
+    service.set_pool(&Pool {
+        targets: targets(&[(echo.address, 1)]),
+        ..Pool::default()
+    });
     assert_eq!(read_to_end(&mut client), "request");
 }
 
 #[test]
 fn clients_that_wait_count_for_the_limit_of_connections() {
-    let service = unchecked(Setup { service_max_connections: Some(2), ..with_queue_timeout(LONG) });
+    let service = unchecked(Setup {
+        service_max_connections: Some(2),
+        ..with_queue_timeout(LONG)
+    });
     let _clients: Vec<_> = (0..3).map(|_| service.connect()).collect();
     wait_until(|| service.counters().accept_pauses > 0);
-    assert_eq!((service.service_counters().active, service.service_counters().waiting), (2, 2));
+    assert_eq!(
+        (
+            service.service_counters().active,
+            service.service_counters().waiting
+        ),
+        (2, 2)
+    );
 }
 
 #[test]
@@ -109,11 +157,20 @@ fn a_service_without_a_backend_for_the_queue_timeout_closes_its_clients_at_once(
     assert_eq!(service.greeting(), "");
     assert!(second.elapsed() < queue, "{:?}", second.elapsed());
     for _ in 0..2 {
-        assert_eq!(service.report(), ProxyReport::NoBackend { service: SERVICE });
+        assert_eq!(
+            service.report(),
+            ProxyReport::NoBackend { service: SERVICE }
+        );
     }
-    assert_eq!(service.service_counters().rejected[Rejection::NoBackend as usize], 2);
+    assert_eq!(
+        service.service_counters().rejected[Rejection::NoBackend as usize],
+        2
+    );
     // An unchecked backend may be usable, so the next client waits again.
-    service.set_pool(&Pool { has_unchecked: true, ..Pool::default() });
+    service.set_pool(&Pool {
+        has_unchecked: true,
+        ..Pool::default()
+    });
     let _client = service.connect();
     wait_for_waiting(&service, 1);
 }
@@ -130,22 +187,34 @@ fn clients_that_wait_are_served_when_another_client_reaches_the_backend_again() 
     for _ in 0..2 {
         backend.accept().unwrap().0.write_all(b"back").unwrap();
     }
-    assert_eq!((read_to_end(&mut early), read_to_end(&mut late)), ("back".into(), "back".into()));
+    assert_eq!(
+        (read_to_end(&mut early), read_to_end(&mut late)),
+        ("back".into(), "back".into())
+    );
 }
 
 #[test]
 fn a_client_that_a_backend_has_refused_does_not_try_it_again_and_again_while_it_has_free_places() {
     let (address, _socket) = refusing();
     let service = with_queue_timeout(LONG).start(&[]);
-    let target = Target { max_connections: Some(1), ..targets(&[(address, 1)])[0] };
-    service.set_pool(&Pool { targets: vec![target], ..Pool::default() });
+    let target = Target {
+        max_connections: Some(1),
+        ..targets(&[(address, 1)])[0]
+    };
+    service.set_pool(&Pool {
+        targets: vec![target],
+        ..Pool::default()
+    });
     let started = Instant::now();
     let _client = service.connect();
     wait_for_waiting(&service, 1);
     let before = service.proxy.loop_counts()[0];
     wait_until(|| service.proxy.loop_counts()[0] >= before + 20);
     let attempts = service.reports.try_iter().count() as u128;
-    assert!((1..=1 + started.elapsed().as_millis() / 250).contains(&attempts), "{attempts} attempts");
+    assert!(
+        (1..=1 + started.elapsed().as_millis() / 250).contains(&attempts),
+        "{attempts} attempts"
+    );
 }
 
 #[test]
@@ -155,13 +224,21 @@ fn refused_attempts_are_repeated_without_a_health_check_and_without_a_queue() {
     let mut client = service.connect();
     wait_until(|| service.service_counters().retries >= 2);
     socket.listen(16).unwrap();
-    TcpListener::from(socket).accept().unwrap().0.write_all(b"back").unwrap();
+    TcpListener::from(socket)
+        .accept()
+        .unwrap()
+        .0
+        .write_all(b"back")
+        .unwrap();
     assert_eq!(read_to_end(&mut client), "back");
 }
 
 #[test]
 fn a_service_whose_backends_are_all_down_closes_new_clients_without_a_wait() {
     let service = with_queue_timeout(LONG * 2).start(&[]);
-    service.set_pool(&Pool { is_down: true, ..Pool::default() });
+    service.set_pool(&Pool {
+        is_down: true,
+        ..Pool::default()
+    });
     assert_eq!(service.greeting(), "");
 }

@@ -1,7 +1,8 @@
 //! The UDP sessions of one worker, within the limits of connections.
 //!
-//! UDP has no end of a session, so most sessions are over long before their timeout. When a limit is reached, a new client therefore
-//! replaces the session that has been idle longest. A limit that all services share costs the service with the most sessions one.
+//! UDP has no end of a session, so most sessions are over long before their timeout. When a limit
+//! is reached, a new client therefore replaces the session that has been idle longest. A limit that
+//! all services share costs the service with the most sessions one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -19,7 +20,8 @@ const LONGEST: usize = 65_536;
 /// A service counts as full for this time after it has dropped a datagram of a new client.
 const FULL_TIME: Duration = Duration::from_secs(5);
 
-/// How many datagrams may wait for the first check of a backend, and how many bytes they may have together.
+/// How many datagrams may wait for the first check of a backend, and how many bytes they may have
+/// together.
 const MOST_WAITING: usize = 4096;
 const MOST_WAITING_BYTES: usize = 1 << 20;
 
@@ -34,11 +36,12 @@ pub(super) struct Sessions {
     slots: Vec<Option<Session>>,
     free: Vec<usize>,
     by_client: HashMap<Client, usize>,
-    /// The slots of the sessions that only wait for answers, and when they end. Their clients' datagrams begin other sessions.
+    /// The slots of the sessions that only wait for answers, and when they end. Their clients'
+    /// datagrams begin other sessions.
     leaving: BTreeSet<usize>,
     leave_at: Option<Time>,
-    /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't move an entry. The first entry is
-    /// corrected when it is needed.
+    /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't
+    /// move an entry. The first entry is corrected when it is needed.
     by_activity: Vec<BTreeSet<(Time, usize)>>,
     /// How many sessions the worker may have.
     limit: usize,
@@ -63,7 +66,11 @@ struct Waiting {
 }
 
 pub(super) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Listener> {
-    listeners.get(listeners.binary_search_by_key(&number, |listener| listener.number).ok()?)
+    listeners.get(
+        listeners
+            .binary_search_by_key(&number, |listener| listener.number)
+            .ok()?,
+    )
 }
 
 impl Sessions {
@@ -99,9 +106,18 @@ impl Sessions {
                     let _ = datagram::send(&listener.socket, path_check::ANSWER, target, address);
                 }
                 Ok((length, address, target)) => {
-                    let client =
-                        Client { address, frontend: (target, port).into(), listener: listener.number };
-                    self.pass_on(listener.service, client, context.now, &buffer[..length], context);
+                    let client = Client {
+                        address,
+                        frontend: (target, port).into(),
+                        listener: listener.number,
+                    };
+                    self.pass_on(
+                        listener.service,
+                        client,
+                        context.now,
+                        &buffer[..length],
+                        context,
+                    );
                 }
                 Err(error) => {
                     listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
@@ -137,7 +153,12 @@ impl Sessions {
                     && self.waiting.len() < MOST_WAITING
                     && self.waiting_bytes + bytes.len() <= MOST_WAITING_BYTES =>
             {
-                self.waiting.push(Waiting { service, client, since, bytes: bytes.to_vec() });
+                self.waiting.push(Waiting {
+                    service,
+                    client,
+                    since,
+                    bytes: bytes.to_vec(),
+                });
                 self.waiting_bytes += bytes.len();
                 self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
             }
@@ -150,10 +171,16 @@ impl Sessions {
 
     /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
     #[inline(never)]
-    pub(super) fn relay_answers(&mut self, slot: usize, listeners: &[Listener], context: &WorkerContext) {
+    pub(super) fn relay_answers(
+        &mut self,
+        slot: usize,
+        listeners: &[Listener],
+        context: &WorkerContext,
+    ) {
         if let Some(Some(session)) = self.slots.get_mut(slot)
             && let Some(listener) = find_listener(listeners, session.client.listener)
-            && let Err(rejection) = session.relay_answers(&listener.socket, &mut self.buffer, context)
+            && let Err(rejection) =
+                session.relay_answers(&listener.socket, &mut self.buffer, context)
         {
             self.end(slot, End::Rejected(rejection), context);
         }
@@ -172,11 +199,14 @@ impl Sessions {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        let session = self.open(service, client, since, slot, context).inspect_err(|_| self.free.push(slot));
+        let session = self
+            .open(service, client, since, slot, context)
+            .inspect_err(|_| self.free.push(slot));
         self.slots[slot] = Some(session?.start(source, context));
         self.by_client.insert(client, slot);
         if self.by_activity.len() <= service.position() {
-            self.by_activity.resize_with(service.position() + 1, BTreeSet::new);
+            self.by_activity
+                .resize_with(service.position() + 1, BTreeSet::new);
         }
         self.by_activity[service.position()].insert((context.now, slot));
         Ok(slot)
@@ -194,14 +224,25 @@ impl Sessions {
         if context.pools.are_all_full(service) {
             self.evict(service, context);
         }
-        let open = || Session::open(service, client, since, EventSource::Session(slot).token(), context);
+        let open = || {
+            Session::open(
+                service,
+                client,
+                since,
+                EventSource::Session(slot).token(),
+                context,
+            )
+        };
         let session = match open() {
             // Other programs or an old daemon have the remaining ports.
             Err(Rejection::Resources) if self.evict(self.largest(service), context) => open(),
             session => session,
         };
         let session = session.inspect_err(|rejection| {
-            context.shared.shortages.add((*rejection == Rejection::Resources).into());
+            context
+                .shared
+                .shortages
+                .add((*rejection == Rejection::Resources).into());
         })?;
         // Another worker can take the place that an eviction has freed.
         while !context.add_connection(service) {
@@ -225,8 +266,13 @@ impl Sessions {
         largest.map_or(own, |(at, _)| ServiceIndex::at(at))
     }
 
-    /// The slot of the service's session that has been idle longest, if the time of its last datagram `is_old`.
-    fn idle_longest(&mut self, service: ServiceIndex, is_old: impl Fn(Time) -> bool) -> Option<usize> {
+    /// The slot of the service's session that has been idle longest, if the time of its last
+    /// datagram `is_old`.
+    fn idle_longest(
+        &mut self,
+        service: ServiceIndex,
+        is_old: impl Fn(Time) -> bool,
+    ) -> Option<usize> {
         let sessions = self.by_activity.get_mut(service.position())?;
         loop {
             let (listed_at, slot) = sessions.first().copied().filter(|(at, _)| is_old(*at))?;
@@ -243,7 +289,8 @@ impl Sessions {
     /// Ends the service's session that has been idle longest. False if it has none.
     fn evict(&mut self, service: ServiceIndex, context: &WorkerContext) -> bool {
         let slot = self.idle_longest(service, |_| true);
-        slot.inspect(|slot| self.end(*slot, End::Evicted, context)).is_some()
+        slot.inspect(|slot| self.end(*slot, End::Evicted, context))
+            .is_some()
     }
 
     fn mark_full(&mut self, service: ServiceIndex, context: &WorkerContext) {
@@ -251,26 +298,41 @@ impl Sessions {
         self.full.retain(|(other, _)| *other != service);
         self.full.push((service, context.now + FULL_TIME));
         if self.reports.is_due(context.now) {
-            context.report(ProxyReport::Full { service: context.service_id(service), main_source: None });
+            context.report(ProxyReport::Full {
+                service: context.service_id(service),
+                main_source: None,
+            });
         }
     }
 
-    fn count_rejection(&mut self, service: ServiceIndex, rejection: Rejection, context: &WorkerContext) {
+    fn count_rejection(
+        &mut self,
+        service: ServiceIndex,
+        rejection: Rejection,
+        context: &WorkerContext,
+    ) {
         context.counters(service).count_rejection(rejection);
         if rejection == Rejection::NoBackend && self.reports.is_due(context.now) {
-            context.report(ProxyReport::NoBackend { service: context.service_id(service) });
+            context.report(ProxyReport::NoBackend {
+                service: context.service_id(service),
+            });
         }
     }
 
     fn end(&mut self, slot: usize, end: End, context: &WorkerContext) {
-        let Some(session) = self.slots[slot].take() else { return };
+        let Some(session) = self.slots[slot].take() else {
+            return;
+        };
         if !self.leaving.remove(&slot) {
             self.by_client.remove(&session.client);
         }
         self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
         self.free.push(slot);
         if let End::Rejected(rejection) = end {
-            context.shared.shortages.add((rejection == Rejection::Resources).into());
+            context
+                .shared
+                .shortages
+                .add((rejection == Rejection::Resources).into());
             self.count_rejection(session.service, rejection, context);
         }
         session.end(end, context);
@@ -296,12 +358,18 @@ impl Sessions {
         self.end_all(End::Cut, context, |session| is_closed(session.client));
     }
 
-    /// Ends the sessions of lost backends. The client's next datagram begins a session at another one.
+    /// Ends the sessions of lost backends. The client's next datagram begins a session at another
+    /// one.
     pub(super) fn follow_pools(&mut self, context: &WorkerContext) {
         for slot in 0..self.slots.len() {
-            let Some(session) = &self.slots[slot] else { continue };
+            let Some(session) = &self.slots[slot] else {
+                continue;
+            };
             let until = session.last_activity + LEAVE_TIME;
-            match session.reason_to_leave(context).filter(|_| !self.leaving.contains(&slot)) {
+            match session
+                .reason_to_leave(context)
+                .filter(|_| !self.leaving.contains(&slot))
+            {
                 // A backend that an operator has taken out of use still answers.
                 Some(End::BackendDown) if session.lacks_answer() && context.now < until => {
                     self.by_client.remove(&session.client);
@@ -315,7 +383,8 @@ impl Sessions {
         self.retry_at = self.retry_at.and(Some(context.now));
     }
 
-    /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the backends' answers.
+    /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the
+    /// backends' answers.
     pub(super) fn finish(&mut self, now: Time) {
         self.sweep_at = Some(now);
     }
@@ -337,13 +406,21 @@ impl Sessions {
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.waiting_bytes = 0;
-            for Waiting { service, client, since, bytes } in std::mem::take(&mut self.waiting) {
+            for Waiting {
+                service,
+                client,
+                since,
+                bytes,
+            } in std::mem::take(&mut self.waiting)
+            {
                 self.pass_on(service, client, since, &bytes, context);
             }
         }
         if self.sweep_at.is_some_and(|at| at <= now) {
             self.sweep_at = Some(now + SWEEP_INTERVAL);
-            self.end_all(End::Closed, context, |session| !session.lacks_answer() && !session.is_recent(now));
+            self.end_all(End::Closed, context, |session| {
+                !session.lacks_answer() && !session.is_recent(now)
+            });
         }
         for (service, _) in self.full.extract_if(.., |(_, until)| *until <= now) {
             context.counters(service).set_full(false);
@@ -352,10 +429,17 @@ impl Sessions {
 
     #[inline(never)]
     pub(super) fn next_timeout(&self, context: &WorkerContext) -> Option<Time> {
-        let idle = self.by_activity.iter().enumerate().filter_map(|(at, sessions)| {
-            Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
-        });
-        idle.chain(self.leave_at).chain(self.retry_at).chain(self.sweep_at).min()
+        let idle = self
+            .by_activity
+            .iter()
+            .enumerate()
+            .filter_map(|(at, sessions)| {
+                Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
+            });
+        idle.chain(self.leave_at)
+            .chain(self.retry_at)
+            .chain(self.sweep_at)
+            .min()
     }
 }
 

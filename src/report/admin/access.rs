@@ -1,4 +1,5 @@
-//! The clients that may change something: every user of the Unix socket, and TCP clients with the token.
+//! The clients that may change something: every user of the Unix socket, and TCP clients with the
+//! token.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,10 +17,12 @@ use chinthe_config::Failure;
 const MIN_TOKEN: usize = 16;
 /// In bytes. A longer token does not fit into the head of a request.
 const MAX_TOKEN: usize = 1024;
-/// Write access for the group, and all access for other users. Operators can share the file as a group.
+/// Write access for the group, and all access for other users. Operators can share the file as a
+/// group.
 const FORBIDDEN_MODE: u32 = 0o027;
 
-/// The token for changes over TCP. Only its hash is stored. Comparing hashes takes the same time for every guess.
+/// The token for changes over TCP. Only its hash is stored. Comparing hashes takes the same time
+/// for every guess.
 #[derive(Debug, Clone)]
 pub struct Token(blake3::Hash);
 
@@ -39,7 +42,10 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
     let path = path.display();
     let unreadable = |error| {
         let hint = "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix socket only";
-        Failure::new(format!("cannot read the token file `{path}`: {error}"), hint)
+        Failure::new(
+            format!("cannot read the token file `{path}`: {error}"),
+            hint,
+        )
     };
     let file = file.map_err(unreadable)?;
     // The mode of the open file: the path could lead to another file by now.
@@ -51,7 +57,9 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
         ));
     }
     let mut bytes = Vec::new();
-    file.take(2 * MAX_TOKEN as u64).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take(2 * MAX_TOKEN as u64)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
     let token = bytes.trim_ascii();
     match std::str::from_utf8(token) {
         Ok(text)
@@ -78,7 +86,8 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// Checks whether the client may change something. Returns the operator, as the log names it, or the refusal.
+/// Checks whether the client may change something. Returns the operator, as the log names it, or
+/// the refusal.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
@@ -88,7 +97,9 @@ pub(super) fn authorize<B>(
     // Browsers send the origin of the page that makes the request. Other programs do not.
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
-        return Err(forbidden("web pages of other origins cannot change anything here"));
+        return Err(forbidden(
+            "web pages of other origins cannot change anything here",
+        ));
     }
     let from = match transport {
         Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
@@ -99,7 +110,9 @@ pub(super) fn authorize<B>(
                     on the node itself";
     let token = token.ok_or_else(|| forbidden(disabled))?;
     let Some(presented) = request.headers().get(header::AUTHORIZATION) else {
-        return Err(Box::new(unauthorized("a token is required: send `Authorization: Bearer TOKEN`")));
+        return Err(Box::new(unauthorized(
+            "a token is required: send `Authorization: Bearer TOKEN`",
+        )));
     };
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
         Ok(format!("token from {}", from.ip()))
@@ -111,17 +124,20 @@ pub(super) fn authorize<B>(
 
 fn unauthorized(detail: &str) -> Reply {
     let mut reply = problem(StatusCode::UNAUTHORIZED, detail);
-    reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    reply
+        .headers_mut()
+        .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     reply
 }
 
-/// Whether the page came from this server. This is no proof, because a foreign name can resolve to this address. The
-/// token is the proof.
+/// Whether the page came from this server. This is no proof, because a foreign name can resolve to
+/// this address. The token is the proof.
 fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
     let scheme = match transport {
         Transport::Tcp(_) => "http://",
         Transport::Tls(_) => "https://",
-        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
+        // A browser behind a proxy to the socket could send a request of any page with its user's
+        // rights.
         Transport::Socket(_) => return false,
     };
     let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
@@ -131,7 +147,9 @@ fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderV
 /// The token of `Bearer TOKEN` (RFC 6750, section 2.1). The scheme is case-insensitive.
 fn bearer(credentials: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = credentials.split_at_checked("Bearer ".len())?;
-    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
+    scheme
+        .eq_ignore_ascii_case(b"Bearer ")
+        .then(|| token.trim_ascii())
 }
 
 #[cfg(test)]
@@ -144,10 +162,12 @@ mod tests {
 
     /// Reads a token file with this content and this mode.
     fn read(name: &str, text: &str, mode: u32) -> Result<Token, Failure> {
-        let path = std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("a temporary file can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
-        let token = read_token(&path, chinthe_config::files::open(&path)).map(|text| Token::new(&text));
+        let token =
+            read_token(&path, chinthe_config::files::open(&path)).map(|text| Token::new(&text));
         fs::remove_file(&path).expect("the file exists");
         token
     }
@@ -156,7 +176,13 @@ mod tests {
     fn white_space_around_a_token_is_ignored_and_only_the_whole_token_matches() {
         let token = read("plain", &format!(" {TOKEN}\n"), 0o640).expect("the token is valid");
         assert!(token.matches(TOKEN.as_bytes()));
-        for other in ["", "0", &TOKEN[1..], &format!("{TOKEN}0"), &format!("{TOKEN}\n")] {
+        for other in [
+            "",
+            "0",
+            &TOKEN[1..],
+            &format!("{TOKEN}0"),
+            &format!("{TOKEN}\n"),
+        ] {
             assert!(!token.matches(other.as_bytes()), "{other:?}");
         }
     }
@@ -177,21 +203,41 @@ mod tests {
 
     #[test]
     fn a_token_that_is_too_short_too_long_or_not_printable_is_refused() {
-        for text in ["", "\n", "short", "with a space in between", "tschüß-tschüß-tschüß", &"x".repeat(1025)]
-        {
+        for text in [
+            "",
+            "\n",
+            "short",
+            "with a space in between",
+            "tschüß-tschüß-tschüß",
+            &"x".repeat(1025),
+        ] {
             let error = read("unfit", text, 0o600).expect_err("the token is invalid");
             assert!(error.message.contains("must contain"), "{text:?}: {error}");
         }
         let path = Path::new("/nonexistent/token");
-        let missing = read_token(path, chinthe_config::files::open(path)).expect_err("there is no such file");
-        assert!(missing.hint.as_ref().is_some_and(|hint| hint.contains("admin.token_file")), "{missing}");
+        let missing =
+            read_token(path, chinthe_config::files::open(path)).expect_err("there is no such file");
+        assert!(
+            missing
+                .hint
+                .as_ref()
+                .is_some_and(|hint| hint.contains("admin.token_file")),
+            "{missing}"
+        );
     }
 
     #[test]
     fn the_token_follows_the_bearer_scheme() {
         assert_eq!(bearer(b"Bearer abc"), Some(&b"abc"[..]));
         assert_eq!(bearer(b"bearer  abc "), Some(&b"abc"[..]));
-        for other in [&b""[..], b"Bearer", b"Basic abc", b"abc", b"Bearer\tabc", "Bearé abc".as_bytes()] {
+        for other in [
+            &b""[..],
+            b"Bearer",
+            b"Basic abc",
+            b"abc",
+            b"Bearer\tabc",
+            "Bearé abc".as_bytes(),
+        ] {
             assert_eq!(bearer(other), None);
         }
     }

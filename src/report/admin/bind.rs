@@ -1,6 +1,7 @@
 //! Creates the listeners of the admin server: a TCP address and a Unix socket.
 //!
-//! Root may create the socket, in a folder that belongs to the daemon's user. So all files are accessed through a [`Handle`].
+//! Root may create the socket, in a folder that belongs to the daemon's user. So all files are
+//! accessed through a [`Handle`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -45,12 +46,14 @@ pub fn tcp_failure(address: SocketAddr, error: &io::Error) -> Failure {
             format!("this host does not have the address {ip}"),
             "use `127.0.0.1:7781`, or an address that `ip addr` shows",
         ),
-        io::ErrorKind::PermissionDenied => {
-            (format!("no permission for port {port}"), "use port 1024 or higher")
-        }
-        _ => {
-            (format!("cannot listen on {address}: {error}"), "set another `admin.listen`, or `\"\"` for none")
-        }
+        io::ErrorKind::PermissionDenied => (
+            format!("no permission for port {port}"),
+            "use port 1024 or higher",
+        ),
+        _ => (
+            format!("cannot listen on {address}: {error}"),
+            "set another `admin.listen`, or `\"\"` for none",
+        ),
     };
     Failure::new(format!("`admin.listen`: {reason}"), hint)
 }
@@ -76,12 +79,20 @@ impl AsFd for SocketListener {
 }
 
 impl SocketListener {
-    /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file is gone.
+    /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file
+    /// is gone.
     pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
         let (folder, name) = Handle::folder_of(path)?;
         let file = folder.entry(name, FileType::Socket)?;
         file.set_owner(owner)?;
-        Ok(Self { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
+        Ok(Self {
+            listener,
+            removal: SocketRemoval {
+                folder,
+                name: name.to_owned(),
+                file,
+            },
+        })
     }
 }
 
@@ -107,18 +118,22 @@ impl Drop for SocketRemoval {
     }
 }
 
-/// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens. `owner` is the user and
-/// group of the server, if it changes them after this.
+/// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens.
+/// `owner` is the user and group of the server, if it changes them after this.
 pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, BindError> {
     let shown = path.display();
-    let refused = |reason, hint| BindError::Other(Failure::new(format!("`admin.socket`: {reason}"), hint));
+    let refused =
+        |reason, hint| BindError::Other(Failure::new(format!("`admin.socket`: {reason}"), hint));
     let failed = |error| {
         let hint = "set an `admin.socket` in a writable folder, or `\"\"` for none";
         refused(format!("cannot listen on `{shown}`: {error}"), hint)
     };
     if SockAddr::unix(path).is_err() {
         let reason = format!("the path `{shown}` is too long for a socket");
-        return Err(refused(reason, "the path of a socket has at most 107 bytes"));
+        return Err(refused(
+            reason,
+            "the path of a socket has at most 107 bytes",
+        ));
     }
     // The server needs a folder of its own to remove the socket's file.
     let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
@@ -126,9 +141,16 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     match fs::symlink_metadata(&destination) {
         Ok(file) if !file.file_type().is_socket() => {
             let reason = format!("`{shown}` exists and is not a socket");
-            return Err(refused(reason, "remove the file, or set another `admin.socket`"));
+            return Err(refused(
+                reason,
+                "remove the file, or set another `admin.socket`",
+            ));
         }
-        Ok(_) if folder.entry(name, FileType::Socket).is_ok_and(|file| is_in_use(&file)) => {
+        Ok(_)
+            if folder
+                .entry(name, FileType::Socket)
+                .is_ok_and(|file| is_in_use(&file)) =>
+        {
             return Err(BindError::SocketInUse(path.to_owned()));
         }
         Ok(_) => {}
@@ -136,16 +158,22 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
         Err(error) => return Err(failed(error)),
     }
 
-    // Created under a temporary name and then renamed, so that clients always find a socket with the right permissions.
+    // Created under a temporary name and then renamed, so that clients always find a socket with
+    // the right permissions.
     let temporary = format!("~{}", std::process::id());
     let source = folder.path().join(&temporary);
     // A killed daemon in a container may have had the same process id.
     let _ = fs::remove_file(&source);
     let bound = listen(&folder, temporary.as_ref(), owner);
     match bound.and_then(|bound| fs::rename(&source, destination).map(|()| bound)) {
-        Ok((listener, file)) => {
-            Ok(SocketListener { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
-        }
+        Ok((listener, file)) => Ok(SocketListener {
+            listener,
+            removal: SocketRemoval {
+                folder,
+                name: name.to_owned(),
+                file,
+            },
+        }),
         Err(error) => {
             let _ = fs::remove_file(source);
             Err(failed(error))
@@ -153,8 +181,13 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     }
 }
 
-/// Sets the permissions before `listen`, so that no other user can connect in between. Also returns the socket's file.
-fn listen(folder: &Handle, name: &OsStr, owner: Option<Owner>) -> io::Result<(UnixListener, Handle)> {
+/// Sets the permissions before `listen`, so that no other user can connect in between. Also returns
+/// the socket's file.
+fn listen(
+    folder: &Handle,
+    name: &OsStr,
+    owner: Option<Owner>,
+) -> io::Result<(UnixListener, Handle)> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     socket.bind(&SockAddr::unix(folder.path().join(name))?)?;
     let file = folder.entry(name, FileType::Socket)?;
@@ -164,14 +197,17 @@ fn listen(folder: &Handle, name: &OsStr, owner: Option<Owner>) -> io::Result<(Un
     Ok((socket.into(), file))
 }
 
-/// Whether a process listens on the socket. Does not block, even if that process hangs. A socket without permission
-/// to connect counts as in use.
+/// Whether a process listens on the socket. Does not block, even if that process hangs. A socket
+/// without permission to connect counts as in use.
 fn is_in_use(file: &Handle) -> bool {
     let connected = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)
         .and_then(|socket| socket.connect(&SockAddr::unix(file.path())?));
     match connected {
         Ok(()) => true,
-        Err(error) => !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound),
+        Err(error) => !matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
+        ),
     }
 }
 
@@ -186,7 +222,8 @@ mod tests {
 
     impl Folder {
         fn new(name: &str) -> Self {
-            let path = std::env::temp_dir().join(format!("chinthe-bind-{name}-{}", std::process::id()));
+            let path =
+                std::env::temp_dir().join(format!("chinthe-bind-{name}-{}", std::process::id()));
             fs::create_dir_all(&path).expect("a temporary folder can be created");
             Self(path)
         }
@@ -207,7 +244,9 @@ mod tests {
         assert!(file.file_type().is_socket());
         assert_eq!(file.mode() & 0o777, SOCKET_MODE);
         assert!(UnixStream::connect(&path).is_ok());
-        let files = fs::read_dir(path.parent().expect("it has a folder")).expect("it can be read").count();
+        let files = fs::read_dir(path.parent().expect("it has a folder"))
+            .expect("it can be read")
+            .count();
         assert_eq!(files, 1, "the temporary name is gone");
         drop(bound);
         assert!(fs::symlink_metadata(&path).is_err());
@@ -253,24 +292,36 @@ mod tests {
         fs::write(&path, "precious").expect("it can be written");
         let error = bind_socket(&path, None).expect_err("a file has this path");
         assert!(error.to_string().ends_with("is not a socket"), "{error}");
-        assert_eq!(fs::read_to_string(&path).expect("the file exists"), "precious");
+        assert_eq!(
+            fs::read_to_string(&path).expect("the file exists"),
+            "precious"
+        );
     }
 
     #[test]
     fn a_path_that_is_too_long_has_its_own_error() {
         let folder = Folder::new("long");
         let error = bind_socket(&folder.0.join("x".repeat(120)), None).expect_err("it is too long");
-        assert!(error.to_string().ends_with("too long for a socket"), "{error}");
+        assert!(
+            error.to_string().ends_with("too long for a socket"),
+            "{error}"
+        );
     }
 
     #[test]
     fn a_port_in_use_is_an_error_with_a_hint() {
         let first = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let address = first.local_addr().expect("it is bound");
-        let error = tcp_failure(address, &bind_tcp(address).expect_err("the first listens there"));
+        let error = tcp_failure(
+            address,
+            &bind_tcp(address).expect_err("the first listens there"),
+        );
         assert_eq!(
             error.to_string(),
-            format!("`admin.listen`: port {} of 127.0.0.1 is in use", address.port())
+            format!(
+                "`admin.listen`: port {} of 127.0.0.1 is in use",
+                address.port()
+            )
         );
         assert!(error.hint.is_some_and(|hint| hint.contains("admin.listen")));
     }
@@ -278,7 +329,13 @@ mod tests {
     #[test]
     fn an_address_of_another_host_has_its_own_error() {
         let address = "192.0.2.1:7781".parse().expect("an address");
-        let error = tcp_failure(address, &bind_tcp(address).expect_err("this host does not have it"));
-        assert!(error.message.contains("does not have the address"), "{error}");
+        let error = tcp_failure(
+            address,
+            &bind_tcp(address).expect_err("this host does not have it"),
+        );
+        assert!(
+            error.message.contains("does not have the address"),
+            "{error}"
+        );
     }
 }

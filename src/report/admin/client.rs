@@ -66,7 +66,11 @@ impl FromStr for Target {
                 "use a URL such as `http://192.0.2.1:7781`",
             )
         };
-        let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        let full = if text.contains("://") {
+            text.to_owned()
+        } else {
+            format!("http://{text}")
+        };
         let uri: Uri = full.parse().map_err(|_| invalid())?;
         if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
             return Err(invalid());
@@ -76,7 +80,10 @@ impl FromStr for Target {
         // An authority with a user name does not start with the host.
         let port = match authority.as_str().strip_prefix(host).ok_or_else(invalid)? {
             "" => DEFAULT_PORT,
-            rest => rest.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(invalid)?,
+            rest => rest
+                .strip_prefix(':')
+                .and_then(|port| port.parse().ok())
+                .ok_or_else(invalid)?,
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
         match uri.scheme_str().filter(|_| !host.is_empty()) {
@@ -99,7 +106,11 @@ impl Display for Target {
 
 /// An IPv6 address gets brackets.
 fn url_host(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
 }
 
 /// Why a request failed.
@@ -133,7 +144,9 @@ impl From<ClientError> for ErrorReport {
             }
             ClientError::Refused { status, .. } => match status {
                 StatusCode::UNAUTHORIZED => "give the file with the token: `--token-file FILE`",
-                StatusCode::FORBIDDEN => "run this command on the node itself: no token is needed there",
+                StatusCode::FORBIDDEN => {
+                    "run this command on the node itself: no token is needed there"
+                }
                 StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
                 _ => "`chinthe status` lists services, backends and nodes",
             },
@@ -154,7 +167,9 @@ pub fn fetch_connections(
     target: &Target,
     service: Option<&str>,
 ) -> Result<(String, ConnectionList), ClientError> {
-    let query = service.map(|service| format!("?service={}", encode(service))).unwrap_or_default();
+    let query = service
+        .map(|service| format!("?service={}", encode(service)))
+        .unwrap_or_default();
     let json = get(target, &format!("/api/v1/connections{query}"))?;
     let list = parse(target, &json)?;
     Ok((json, list))
@@ -162,13 +177,25 @@ pub fn fetch_connections(
 
 /// Asks which node would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
 pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
-    let path = format!("/api/v1/forecast?vip={}&if={}", encode(vip), encode(changes));
+    let path = format!(
+        "/api/v1/forecast?vip={}&if={}",
+        encode(vip),
+        encode(changes)
+    );
     parse(target, &get(target, &path)?)
 }
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
-pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<String, ClientError> {
-    let path = format!("/api/v1/adopt?vip={}{}", encode(&order.vip), if order.undo { "&undo" } else { "" });
+pub fn adopt(
+    target: &Target,
+    token: Option<&str>,
+    order: &AdoptRequest,
+) -> Result<String, ClientError> {
+    let path = format!(
+        "/api/v1/adopt?vip={}{}",
+        encode(&order.vip),
+        if order.undo { "&undo" } else { "" }
+    );
     request_change(REQUEST_TIMEOUT, target, token, &path)
 }
 
@@ -177,27 +204,53 @@ pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
-/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer the
-/// override may be set or not.
+/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer
+/// the override may be set or not.
 pub fn set_override(
     target: &Target,
     token: Option<&str>,
     order: &OverrideRequest,
 ) -> Result<OverrideList, ClientError> {
-    let post = Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
-    parse(target, &request(REQUEST_TIMEOUT, target, with_token(post, token), order.to_json())?)
+    let post =
+        Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
+    parse(
+        target,
+        &request(
+            REQUEST_TIMEOUT,
+            target,
+            with_token(post, token),
+            order.to_json(),
+        )?,
+    )
 }
 
-/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. Without an
-/// answer the node may have reloaded or not.
-pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
-    let path = if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" };
+/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s.
+/// Without an answer the node may have reloaded or not.
+pub fn reload(
+    target: &Target,
+    token: Option<&str>,
+    cluster: bool,
+) -> Result<Reloaded, ClientError> {
+    let path = if cluster {
+        "/api/v1/reload?cluster"
+    } else {
+        "/api/v1/reload"
+    };
     request_change(RELOAD_TIMEOUT, target, token, path)
 }
 
-/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is the running one.
-pub fn upgrade(target: &Target, token: Option<&str>, if_new: bool) -> Result<Reloaded, ClientError> {
-    let path = if if_new { "/api/v1/upgrade?if_new" } else { "/api/v1/upgrade" };
+/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is
+/// the running one.
+pub fn upgrade(
+    target: &Target,
+    token: Option<&str>,
+    if_new: bool,
+) -> Result<Reloaded, ClientError> {
+    let path = if if_new {
+        "/api/v1/upgrade?if_new"
+    } else {
+        "/api/v1/upgrade"
+    };
     request_change(RELOAD_TIMEOUT, target, token, path)
 }
 
@@ -207,10 +260,17 @@ fn request_change<T: DeserializeOwned>(
     token: Option<&str>,
     path: &str,
 ) -> Result<T, ClientError> {
-    match request(limit, target, with_token(Request::post(path), token), String::new()) {
-        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
-            Err(ClientError::Declined(ErrorReport::from_lines(&detail)))
-        }
+    match request(
+        limit,
+        target,
+        with_token(Request::post(path), token),
+        String::new(),
+    ) {
+        Err(ClientError::Refused {
+            status: StatusCode::UNPROCESSABLE_ENTITY,
+            detail,
+            ..
+        }) => Err(ClientError::Declined(ErrorReport::from_lines(&detail))),
         reply => parse(target, &reply?),
     }
 }
@@ -226,15 +286,21 @@ pub fn follow_events(
         .header("last-event-id", after);
     let timed_out = |_| no_answer(target);
     run(async {
-        let reply = timeout(REQUEST_TIMEOUT, send(target, get, String::new())).await.map_err(timed_out)??;
+        let reply = timeout(REQUEST_TIMEOUT, send(target, get, String::new()))
+            .await
+            .map_err(timed_out)??;
         let (mut body, mut parser) = (reply.into_body(), EventParser::default());
         loop {
-            let frame = timeout(STREAM_TIMEOUT, body.frame()).await.map_err(timed_out)?;
+            let frame = timeout(STREAM_TIMEOUT, body.frame())
+                .await
+                .map_err(timed_out)?;
             let Some(Ok(frame)) = frame else {
                 let message = format!("the node at `{target}` ended the event stream");
                 return Err(Failure::new(message, "the node may be restarting").into());
             };
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             for event in parser.push(&data) {
                 if handle(event).is_break() {
                     return Ok(());
@@ -256,9 +322,12 @@ fn parse<T: DeserializeOwned>(target: &Target, json: &str) -> Result<T, ClientEr
 }
 
 fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
-    let hint =
-        "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
-    Failure::new(format!("the server at `{target}` is not a chinthe node: {error}"), hint).into()
+    let hint = "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
+    Failure::new(
+        format!("the server at `{target}` is not a chinthe node: {error}"),
+        hint,
+    )
+    .into()
 }
 
 fn no_answer(target: &Target) -> ClientError {
@@ -267,9 +336,13 @@ fn no_answer(target: &Target) -> ClientError {
 
 /// Runs a future in a runtime of its own.
 fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build();
     let hint = "this host may have no free file descriptors or memory";
-    let runtime = runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
+    let runtime =
+        runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
     let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
     // Does not wait for a name that is still being resolved.
     runtime.shutdown_background();
@@ -291,7 +364,11 @@ fn request(
         let bytes = read_body(target, send(target, request, body).await?).await?;
         String::from_utf8(bytes.into()).map_err(|error| not_a_node(target, &error))
     };
-    run(async { timeout(limit, exchange).await.map_err(|_| no_answer(target))? })
+    run(async {
+        timeout(limit, exchange)
+            .await
+            .map_err(|_| no_answer(target))?
+    })
 }
 
 async fn read_body(target: &Target, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
@@ -312,46 +389,85 @@ async fn send(
     let (host, stream): (&str, Box<dyn Connection>) = match target {
         Target::Socket(path) => {
             let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
-            ("localhost", Box::new(UnixStream::connect(socket.path()).await.map_err(unreachable)?))
+            (
+                "localhost",
+                Box::new(
+                    UnixStream::connect(socket.path())
+                        .await
+                        .map_err(unreachable)?,
+                ),
+            )
         }
-        Target::Tcp(host, port) => {
-            (host, Box::new(TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?))
-        }
+        Target::Tcp(host, port) => (
+            host,
+            Box::new(
+                TcpStream::connect((host.as_str(), *port))
+                    .await
+                    .map_err(unreachable)?,
+            ),
+        ),
         Target::Tls(host, port, ca_file) => {
-            let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?;
-            (host, Box::new(tls::connect(stream, host, ca_file).await.map_err(unreachable)?))
+            let stream = TcpStream::connect((host.as_str(), *port))
+                .await
+                .map_err(unreachable)?;
+            (
+                host,
+                Box::new(
+                    tls::connect(stream, host, ca_file)
+                        .await
+                        .map_err(unreachable)?,
+                ),
+            )
         }
     };
-    let request = request.header(header::HOST, url_host(host)).body(Full::<Bytes>::from(body));
+    let request = request
+        .header(header::HOST, url_host(host))
+        .body(Full::<Bytes>::from(body));
     let request = request.map_err(|error| not_a_node(target, &error))?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_a_node(target, &error))?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| not_a_node(target, &error))?;
     // The connection transfers the data. The reply reports its errors.
     tokio::task::spawn_local(connection);
-    let reply = sender.send_request(request).await.map_err(|error| match target {
-        Target::Socket(_) if !error.is_parse() => {
-            Failure::new(format!("the daemon at `{target}` has ended before it answered"), SEE_LOG).into()
-        }
-        _ => not_a_node(target, &error),
-    })?;
+    let reply = sender
+        .send_request(request)
+        .await
+        .map_err(|error| match target {
+            Target::Socket(_) if !error.is_parse() => Failure::new(
+                format!("the daemon at `{target}` has ended before it answered"),
+                SEE_LOG,
+            )
+            .into(),
+            _ => not_a_node(target, &error),
+        })?;
     let status = reply.status();
     if status == StatusCode::OK {
         return Ok(reply);
     }
     let detail = problem_detail(&read_body(target, reply).await?).unwrap_or_default();
-    Err(ClientError::Refused { target: target.clone(), status, detail })
+    Err(ClientError::Refused {
+        target: target.clone(),
+        status,
+        detail,
+    })
 }
 
 /// The second half of a sentence that begins with the node.
 fn refusal(status: StatusCode, detail: &str) -> String {
-    if detail.is_empty() { format!("answers {status}") } else { format!("refuses: {detail}") }
+    if detail.is_empty() {
+        format!("answers {status}")
+    } else {
+        format!("refuses: {detail}")
+    }
 }
 
 fn connect_error(target: &Target, error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => "permission denied".to_owned(),
+        io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => {
+            "permission denied".to_owned()
+        }
         _ => error.to_string(),
     };
     let hint = match target {
@@ -379,7 +495,8 @@ struct EventParser {
 }
 
 impl EventParser {
-    /// The events that are complete with `data`. Other blocks of the stream, such as comments, are skipped.
+    /// The events that are complete with `data`. Other blocks of the stream, such as comments, are
+    /// skipped.
     fn push(&mut self, data: &[u8]) -> Vec<Event> {
         self.buffer.extend_from_slice(data);
         let mut events = Vec::new();
@@ -420,9 +537,16 @@ mod tests {
 
     #[test]
     fn other_urls_are_refused() {
-        for text in
-            ["", "ftp://ha1", "http://ha1/metrics", "http://", "ha1:port", "me@ha1", "http://ha1?x", "a b"]
-        {
+        for text in [
+            "",
+            "ftp://ha1",
+            "http://ha1/metrics",
+            "http://",
+            "ha1:port",
+            "me@ha1",
+            "http://ha1?x",
+            "a b",
+        ] {
             assert!(text.parse::<Target>().is_err(), "{text}");
         }
     }
@@ -440,14 +564,20 @@ mod tests {
         });
         let result = fetch_status(&tcp("127.0.0.1", port));
         let request = server.join().expect("no panic");
-        assert!(request.starts_with("GET /api/v1/status HTTP/1.1\r\n"), "{request}");
+        assert!(
+            request.starts_with("GET /api/v1/status HTTP/1.1\r\n"),
+            "{request}"
+        );
         result
     }
 
     #[test]
     fn the_status_is_returned_with_its_json_text() {
         let body = status::tests::SAMPLE;
-        let reply = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let reply = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
         let (json, status) = fetch_from(reply.into_bytes()).expect("a status");
         assert_eq!(json, body);
         assert_eq!(status.node, "ha1");
@@ -463,35 +593,57 @@ mod tests {
     #[test]
     fn errors_of_a_node_and_replies_of_other_servers_have_different_messages() {
         let replies: [(&[u8], &str); 5] = [
-            (b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", "answers 503"),
-            (b"HTTP/1.1 503 Oh\r\nContent-Length: 17\r\n\r\n{\"detail\":\"full\"}", "refuses: full"),
+            (
+                b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n",
+                "answers 503",
+            ),
+            (
+                b"HTTP/1.1 503 Oh\r\nContent-Length: 17\r\n\r\n{\"detail\":\"full\"}",
+                "refuses: full",
+            ),
             (b"SSH-2.0-OpenSSH_9.2\r\n", "not a chinthe node"),
-            (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}", "not a chinthe node"),
+            (
+                b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
+                "not a chinthe node",
+            ),
             (b"", "not a chinthe node"),
         ];
         for (reply, expected) in replies {
-            let error = fetch_from(reply.to_vec()).expect_err("no status").to_string();
+            let error = fetch_from(reply.to_vec())
+                .expect_err("no status")
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
     fn a_missing_socket_is_an_error_with_a_hint() {
-        let missing = std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
+        let missing =
+            std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
         let error = fetch_status(&Target::Socket(missing)).expect_err("there is no socket");
-        let ClientError::Failed(Failure { message, hint }) = error else { panic!("{error}") };
+        let ClientError::Failed(Failure { message, hint }) = error else {
+            panic!("{error}")
+        };
         assert!(message.starts_with("cannot connect to "), "{message}");
         assert!(hint.is_some_and(|hint| hint.contains("--admin")));
     }
 
     #[test]
     fn events_are_found_however_the_stream_is_cut() {
-        let stream = b"retry: 1000\n\nid: 7\ndata: {\"id\":7,\"event\":\"vip.moved\"}\n\n:\n\ndata: {}\n\n\
+        let stream =
+            b"retry: 1000\n\nid: 7\ndata: {\"id\":7,\"event\":\"vip.moved\"}\n\n:\n\ndata: {}\n\n\
             id: 8\ndata: {\"id\":8,\"event\":\"a\"}\n\nid: 9";
         for size in 1..stream.len() {
             let mut parser = EventParser::default();
-            let events: Vec<_> = stream.chunks(size).flat_map(|chunk| parser.push(chunk)).collect();
-            assert_eq!(events.iter().map(|event| event.id).collect::<Vec<_>>(), [7, 8], "parts of {size}");
+            let events: Vec<_> = stream
+                .chunks(size)
+                .flat_map(|chunk| parser.push(chunk))
+                .collect();
+            assert_eq!(
+                events.iter().map(|event| event.id).collect::<Vec<_>>(),
+                [7, 8],
+                "parts of {size}"
+            );
             assert_eq!(events[0].fields["event"], "vip.moved");
         }
     }

@@ -49,15 +49,26 @@ impl RequestCounter {
     /// Starts with a zero for each path, as Prometheus recommends.
     pub(super) fn new(paths: impl Iterator<Item = &'static str>) -> Self {
         let ok = paths.map(|path| ((path, StatusCode::OK.as_u16()), 0));
-        Self(RefCell::new(ok.chain([((OTHER, StatusCode::NOT_FOUND.as_u16()), 0)]).collect()))
+        Self(RefCell::new(
+            ok.chain([((OTHER, StatusCode::NOT_FOUND.as_u16()), 0)])
+                .collect(),
+        ))
     }
 
     pub(super) fn count(&self, path: Option<&'static str>, status: StatusCode) {
-        *self.0.borrow_mut().entry((path.unwrap_or(OTHER), status.as_u16())).or_default() += 1;
+        *self
+            .0
+            .borrow_mut()
+            .entry((path.unwrap_or(OTHER), status.as_u16()))
+            .or_default() += 1;
     }
 
     pub(super) fn counts(&self) -> RequestCounts {
-        self.0.borrow().iter().map(|((path, status), count)| (*path, *status, *count)).collect()
+        self.0
+            .borrow()
+            .iter()
+            .map(|((path, status), count)| (*path, *status, *count))
+            .collect()
     }
 }
 
@@ -72,7 +83,12 @@ mod tests {
         requests.count(Some("/metrics"), StatusCode::METHOD_NOT_ALLOWED);
         requests.count(None, StatusCode::NOT_FOUND);
         requests.count(None, StatusCode::NOT_FOUND);
-        let counts = [("/", 200, 0), ("/metrics", 200, 1), ("/metrics", 405, 1), ("other", 404, 2)];
+        let counts = [
+            ("/", 200, 0),
+            ("/metrics", 200, 1),
+            ("/metrics", 405, 1),
+            ("other", 404, 2),
+        ];
         assert_eq!(requests.counts(), counts);
     }
 }

@@ -13,22 +13,26 @@ use crate::status::{ConnectionList, Status, Vip};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
-/// The daemon as this server uses it. The methods run on the server's thread and must not block. If the daemon is too
-/// busy for a change, it drops the sender of the result. `operator` names the client for the log.
+/// The daemon as this server uses it. The methods run on the server's thread and must not block. If
+/// the daemon is too busy for a change, it drops the sender of the result. `operator` names the
+/// client for the log.
 pub trait Daemon {
-    /// Asks the control loop for its current state. The result arrives when the methods below have it.
+    /// Asks the control loop for its current state. The result arrives when the methods below have
+    /// it.
     fn refresh(&self) -> oneshot::Receiver<()> {
         oneshot::channel().1
     }
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
-    /// The status without traffic, and without the backends and candidates that no problem concerns. It takes less time.
+    /// The status without traffic, and without the backends and candidates that no problem
+    /// concerns. It takes less time.
     fn summary(&self) -> Status {
         self.status()
     }
     /// The body of `/metrics`. `requests` are the server's own counts.
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
-    /// The open TCP connections of the proxy: those of one service, or all. The result is dropped if there is no proxy.
+    /// The open TCP connections of the proxy: those of one service, or all. The result is dropped
+    /// if there is no proxy.
     fn connections(&self, _service: Option<String>) -> oneshot::Receiver<ConnectionList> {
         oneshot::channel().1
     }
@@ -37,16 +41,22 @@ pub trait Daemon {
     /// The operator overrides in force.
     fn overrides(&self) -> OverrideList;
     /// Sets an override.
-    fn set_override(&self, request: OverrideRequest, operator: String) -> oneshot::Receiver<OverrideResult>;
+    fn set_override(
+        &self,
+        request: OverrideRequest,
+        operator: String,
+    ) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on all nodes if `cluster` is set.
     fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult>;
-    /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the running one.
+    /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the
+    /// running one.
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult>;
     /// Set while another daemon accepts the clients of the same listeners.
     fn pause(&self) -> watch::Receiver<bool> {
         watch::channel(false).1
     }
-    /// Which node would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
+    /// Which node would hold a VIP after changes such as `ha1 down`. The result is dropped if
+    /// another forecast is running.
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
     /// Takes a VIP from keepalived, or gives it back.
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult>;
@@ -93,7 +103,8 @@ pub enum OverrideRefused {
     /// There is no such service, backend, node or VIP. The text names it.
     #[error("{0}")]
     UnknownTarget(String),
-    /// The cluster stores no more overrides. If a state and a weight were requested, the state may be set.
+    /// The cluster stores no more overrides. If a state and a weight were requested, the state may
+    /// be set.
     #[error("the cluster has the maximum number of overrides")]
     TooMany,
 }

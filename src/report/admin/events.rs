@@ -1,7 +1,7 @@
 //! The latest events of this node, and subscriptions to new ones.
 //!
-//! All events are in one ring buffer, with ascending ids. Each subscriber reads on from its last id at its own pace. A
-//! subscriber that is too slow misses events and delays nothing else.
+//! All events are in one ring buffer, with ascending ids. Each subscriber reads on from its last id
+//! at its own pace. A subscriber that is too slow misses events and delays nothing else.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -31,7 +31,8 @@ const RETRY_MS: u32 = 1000;
 /// An event in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Microseconds of the Unix epoch, or more if that id is taken. So ids ascend even across restarts.
+    /// Microseconds of the Unix epoch, or more if that id is taken. So ids ascend even across
+    /// restarts.
     pub id: u64,
     /// `timestamp`, `level`, `event`, and the fields of this kind of event.
     #[serde(flatten)]
@@ -49,7 +50,8 @@ pub struct EventList {
     pub events: Vec<Event>,
 }
 
-/// The latest events. Clones share them. Each also has its fields as a line of JSON, so that [`save`](Self::save) takes little time.
+/// The latest events. Clones share them. Each also has its fields as a line of JSON, so that
+/// [`save`](Self::save) takes little time.
 #[derive(Debug, Clone, Default)]
 pub struct EventLog(watch::Sender<VecDeque<(Arc<Event>, String)>>);
 
@@ -58,7 +60,8 @@ impl EventLog {
     pub fn push(&self, record: &Record) {
         let microseconds = u64::try_from(record.at.as_microsecond()).unwrap_or_default();
         let fields = record.document();
-        let line = serde_json::to_string(&fields).expect("text and numbers can be written as JSON") + "\n";
+        let line =
+            serde_json::to_string(&fields).expect("text and numbers can be written as JSON") + "\n";
         self.0.send_modify(|events| {
             let last_id = events.back().map_or(0, |(last, _)| last.id);
             let id = microseconds.max(last_id + 1);
@@ -71,20 +74,35 @@ impl EventLog {
 
     /// The events for a new daemon, one on each line.
     pub fn save(&self) -> String {
-        self.0.borrow().iter().map(|(_, line)| line.as_str()).collect()
+        self.0
+            .borrow()
+            .iter()
+            .map(|(_, line)| line.as_str())
+            .collect()
     }
 
     /// The events with a higher id.
     pub(super) fn after(&self, id: u64) -> Vec<Arc<Event>> {
         let events = self.0.borrow();
         let first = events.partition_point(|(event, _)| event.id <= id);
-        events.range(first..).map(|(event, _)| Arc::clone(event)).collect()
+        events
+            .range(first..)
+            .map(|(event, _)| Arc::clone(event))
+            .collect()
     }
 
     /// Subscribes to the events with a higher id. `None` if there are too many `subscribers`.
-    pub(super) fn subscribe(&self, after: u64, subscribers: &Arc<Semaphore>) -> Option<Subscription> {
+    pub(super) fn subscribe(
+        &self,
+        after: u64,
+        subscribers: &Arc<Semaphore>,
+    ) -> Option<Subscription> {
         let permit = Arc::clone(subscribers).try_acquire_owned().ok()?;
-        Some(Subscription { log: self.clone(), last_id: after, _permit: permit })
+        Some(Subscription {
+            log: self.clone(),
+            last_id: after,
+            _permit: permit,
+        })
     }
 }
 
@@ -99,8 +117,9 @@ pub(super) struct Subscription {
 impl Subscription {
     /// The body of an endless reply: server-sent events (WHATWG HTML, section 9.2).
     ///
-    /// The stream has a comment after each `keepalive` without an event. `last_active` is set whenever the client has taken
-    /// the previous part, so that the server notices a client that is gone.
+    /// The stream has a comment after each `keepalive` without an event. `last_active` is set
+    /// whenever the client has taken the previous part, so that the server notices a client that is
+    /// gone.
     pub(super) fn into_stream(
         self,
         last_active: Rc<Cell<Instant>>,
@@ -113,7 +132,9 @@ impl Subscription {
                 let text = if is_first {
                     format!("retry: {RETRY_MS}\n\n{}", subscription.read())
                 } else {
-                    timeout(keepalive, subscription.next()).await.unwrap_or_else(|_| ":\n\n".to_owned())
+                    timeout(keepalive, subscription.next())
+                        .await
+                        .unwrap_or_else(|_| ":\n\n".to_owned())
                 };
                 Some((Ok(Frame::data(Bytes::from(text))), (subscription, false)))
             }
@@ -124,7 +145,13 @@ impl Subscription {
     async fn next(&mut self) -> String {
         let mut events = self.log.0.subscribe();
         // Can't fail, because this subscription has a sender.
-        let _ = events.wait_for(|events| events.back().is_some_and(|(last, _)| last.id > self.last_id)).await;
+        let _ = events
+            .wait_for(|events| {
+                events
+                    .back()
+                    .is_some_and(|(last, _)| last.id > self.last_id)
+            })
+            .await;
         self.read()
     }
 
@@ -133,8 +160,10 @@ impl Subscription {
         let mut text = String::new();
         for event in self.log.after(self.last_id) {
             self.last_id = event.id;
-            let json = serde_json::to_string(&*event).expect("text and numbers can be written as JSON");
-            write!(text, "id: {}\ndata: {json}\n\n", event.id).expect("writing to a String cannot fail");
+            let json =
+                serde_json::to_string(&*event).expect("text and numbers can be written as JSON");
+            write!(text, "id: {}\ndata: {json}\n\n", event.id)
+                .expect("writing to a String cannot fail");
         }
         text
     }
@@ -146,7 +175,10 @@ mod tests {
 
     fn event(microsecond: i64) -> Record {
         let at = jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp");
-        Record { at, ..Record::message("vip.moved", Map::new()) }
+        Record {
+            at,
+            ..Record::message("vip.moved", Map::new())
+        }
     }
 
     fn ids(log: &EventLog, after: u64) -> Vec<u64> {
@@ -176,9 +208,14 @@ mod tests {
 
     #[test]
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
-        let (log, subscribers) = (EventLog::default(), Arc::new(Semaphore::new(MAX_SUBSCRIBERS)));
+        let (log, subscribers) = (
+            EventLog::default(),
+            Arc::new(Semaphore::new(MAX_SUBSCRIBERS)),
+        );
         let subscribe = || log.subscribe(0, &subscribers);
-        let mut all: Vec<_> = (0..MAX_SUBSCRIBERS).map(|_| subscribe().expect("a free place")).collect();
+        let mut all: Vec<_> = (0..MAX_SUBSCRIBERS)
+            .map(|_| subscribe().expect("a free place"))
+            .collect();
         assert!(subscribe().is_none());
         all.pop();
         assert!(subscribe().is_some());

@@ -19,17 +19,30 @@ const KEEPALIVES: u32 = 3;
 
 /// Whether the client asks for the stream.
 pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
-    let accepted = request.headers().get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|range| is_media_type(range, EVENT_STREAM))
+    let accepted = request
+        .headers()
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    accepted
+        .flat_map(|value| value.split(','))
+        .any(|range| is_media_type(range, EVENT_STREAM))
 }
 
 /// All stored events, or with `after=ID` the later ones.
 pub(super) fn list(query: &str, context: &Context) -> Reply {
-    let Ok(after) = after_parameter(query) else { return invalid_id() };
+    let Ok(after) = after_parameter(query) else {
+        return invalid_id();
+    };
     json(&EventList {
         node: context.daemon.summary().node,
         dropped: context.daemon.dropped_events(),
-        events: context.events.after(after).iter().map(|event| (**event).clone()).collect(),
+        events: context
+            .events
+            .after(after)
+            .iter()
+            .map(|event| (**event).clone())
+            .collect(),
     })
 }
 
@@ -39,9 +52,12 @@ pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),
         None => after_parameter(request.uri().query().unwrap_or_default()).ok(),
     };
-    let Some(after) = after else { return invalid_id() };
+    let Some(after) = after else {
+        return invalid_id();
+    };
     let Some(subscription) = context.events.subscribe(after, &client.subscribers) else {
-        let detail = "too many clients follow the events: ask for the list, without `text/event-stream`";
+        let detail =
+            "too many clients follow the events: ask for the list, without `text/event-stream`";
         return problem(StatusCode::SERVICE_UNAVAILABLE, detail);
     };
     let keepalive = client.idle_timeout / KEEPALIVES;
@@ -54,7 +70,10 @@ fn after_parameter(query: &str) -> Result<u64, ParseIntError> {
 }
 
 fn invalid_id() -> Reply {
-    problem(StatusCode::BAD_REQUEST, "`after` and `Last-Event-ID` must be the `id` of an event")
+    problem(
+        StatusCode::BAD_REQUEST,
+        "`after` and `Last-Event-ID` must be the `id` of an event",
+    )
 }
 
 #[cfg(test)]
@@ -65,11 +84,19 @@ mod tests {
     fn only_the_media_type_of_server_sent_events_selects_the_stream() {
         let request = |accept: &str| Request::get("/").header(header::ACCEPT, accept).body(());
         for accept in ["text/event-stream", "text/html, Text/Event-Stream;q=0.9"] {
-            assert!(wants_stream(&request(accept).expect("a valid request")), "{accept}");
+            assert!(
+                wants_stream(&request(accept).expect("a valid request")),
+                "{accept}"
+            );
         }
         for accept in ["*/*", "application/json", ""] {
-            assert!(!wants_stream(&request(accept).expect("a valid request")), "{accept}");
+            assert!(
+                !wants_stream(&request(accept).expect("a valid request")),
+                "{accept}"
+            );
         }
-        assert!(!wants_stream(&Request::get("/").body(()).expect("a valid request")));
+        assert!(!wants_stream(
+            &Request::get("/").body(()).expect("a valid request")
+        ));
     }
 }

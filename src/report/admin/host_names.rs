@@ -1,7 +1,8 @@
 //! The names by which clients reach this node over TCP.
 //!
-//! A web page can let its own name resolve to the node's address (DNS rebinding). The browser then treats the node's replies
-//! as the page's own and lets it read them. The `Host` header still has the page's name.
+//! A web page can let its own name resolve to the node's address (DNS rebinding). The browser then
+//! treats the node's replies as the page's own and lets it read them. The `Host` header still has
+//! the page's name.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,19 +13,22 @@ use hyper::{Request, StatusCode};
 
 use super::http::{Reply, closing, problem};
 
-/// The names of this node, in lower case. Its IP addresses are not listed: no page can have one as its name.
+/// The names of this node, in lower case. Its IP addresses are not listed: no page can have one as
+/// its name.
 #[derive(Debug, Clone)]
 pub struct HostNames(BTreeSet<String>);
 
 impl HostNames {
-    /// Each of `names` counts with and without a domain: its own one, and those that `resolv_conf` adds to short names.
+    /// Each of `names` counts with and without a domain: its own one, and those that `resolv_conf`
+    /// adds to short names.
     pub fn new(names: &[&str], resolv_conf: &str) -> Self {
         let mut all = BTreeSet::from(["localhost".to_owned()]);
         for name in names {
             let short = name.split('.').next().unwrap_or_default();
             all.extend([*name, short].map(str::to_ascii_lowercase));
             all.extend(
-                search_domains(resolv_conf).map(|domain| format!("{short}.{domain}").to_ascii_lowercase()),
+                search_domains(resolv_conf)
+                    .map(|domain| format!("{short}.{domain}").to_ascii_lowercase()),
             );
         }
         Self(all)
@@ -32,9 +36,18 @@ impl HostNames {
 
     /// The reply to a request for another host. Programs may leave out the host, browsers never do.
     pub(super) fn refuse<B>(&self, request: &Request<B>) -> Option<Reply> {
-        let mut hosts = request.headers().get_all(header::HOST).iter().map(HeaderValue::as_bytes);
-        let target = request.uri().authority().map(|authority| authority.as_str().as_bytes());
-        if target.is_none_or(|target| self.contains(target)) && hosts.all(|host| self.contains(host)) {
+        let mut hosts = request
+            .headers()
+            .get_all(header::HOST)
+            .iter()
+            .map(HeaderValue::as_bytes);
+        let target = request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str().as_bytes());
+        if target.is_none_or(|target| self.contains(target))
+            && hosts.all(|host| self.contains(host))
+        {
             return None;
         }
         let names: Vec<String> = self.0.iter().map(|name| format!("`{name}`")).collect();
@@ -50,7 +63,9 @@ impl HostNames {
         if host.is_empty() {
             return true;
         }
-        let Ok(authority) = Authority::try_from(host) else { return false };
+        let Ok(authority) = Authority::try_from(host) else {
+            return false;
+        };
         let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
         let address = host.trim_start_matches('[').trim_end_matches(']');
         address.parse::<IpAddr>().is_ok() || self.0.contains(&host)
@@ -60,9 +75,12 @@ impl HostNames {
 /// See resolv.conf(5).
 fn search_domains(resolv_conf: &str) -> impl Iterator<Item = &str> {
     let lines = resolv_conf.lines().map(str::split_whitespace);
-    let domains =
-        lines.filter_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
-    domains.flatten().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty())
+    let domains = lines
+        .filter_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
+    domains
+        .flatten()
+        .map(|domain| domain.trim_matches('.'))
+        .filter(|domain| !domain.is_empty())
 }
 
 #[cfg(test)]
@@ -70,10 +88,17 @@ mod tests {
     use super::*;
 
     fn is_accepted(uri: &str, host: Option<&str>) -> bool {
-        let names = HostNames::new(&["ha1", "Box7.lan"], "nameserver 192.0.2.1\nsearch example.net .\n");
+        let names = HostNames::new(
+            &["ha1", "Box7.lan"],
+            "nameserver 192.0.2.1\nsearch example.net .\n",
+        );
         let request = Request::get(uri);
-        let request = host.into_iter().fold(request, |request, host| request.header(header::HOST, host));
-        names.refuse(&request.body(()).expect("a valid request")).is_none()
+        let request = host
+            .into_iter()
+            .fold(request, |request, host| request.header(header::HOST, host));
+        names
+            .refuse(&request.body(()).expect("a valid request"))
+            .is_none()
     }
 
     #[test]
@@ -114,6 +139,9 @@ mod tests {
         ] {
             assert!(!is_accepted("/", Some(host)), "{host}");
         }
-        assert!(!is_accepted("http://rebind.example/", Some("localhost")), "the request line has precedence");
+        assert!(
+            !is_accepted("http://rebind.example/", Some("localhost")),
+            "the request line has precedence"
+        );
     }
 }

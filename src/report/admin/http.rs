@@ -18,7 +18,11 @@ const MAX_DETAIL: usize = 8000;
 
 pub(super) type Reply = Response<Pin<Box<dyn Body<Data = Bytes, Error = Infallible>>>>;
 
-pub(super) fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
+pub(super) fn reply(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> Reply {
     streamed(status, content_type, Full::new(body.into()))
 }
 
@@ -30,7 +34,9 @@ pub(super) fn streamed(
 ) -> Reply {
     let mut reply: Reply = Response::new(Box::pin(body));
     *reply.status_mut() = status;
-    reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    reply
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
 }
 
@@ -42,18 +48,19 @@ pub(super) fn json(document: &impl Serialize) -> Reply {
     reply(StatusCode::OK, JSON, body)
 }
 
-/// An error as a problem document. With the `type` `about:blank`, the `title` is the status's phrase (RFC 9457,
-/// section 4.2.1).
+/// An error as a problem document. With the `type` `about:blank`, the `title` is the status's
+/// phrase (RFC 9457, section 4.2.1).
 pub(super) fn problem(status: StatusCode, detail: &str) -> Reply {
     let title = status.canonical_reason().unwrap_or_default();
-    let problem =
-        json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
+    let problem = json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
     reply(status, "application/problem+json", problem.to_string())
 }
 
 /// Closes the connection after this reply. Needed when the request's body was not read to its end.
 pub(super) fn closing(mut reply: Reply) -> Reply {
-    reply.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    reply
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("close"));
     reply
 }
 
@@ -64,13 +71,18 @@ pub(super) fn problem_detail(body: &[u8]) -> Option<String> {
         detail: String,
     }
     let problem: Problem = serde_json::from_slice(body).ok()?;
-    let printable = problem.detail.chars().map(|c| if c.is_control() && c != '\n' { '?' } else { c });
+    let printable = problem
+        .detail
+        .chars()
+        .map(|c| if c.is_control() && c != '\n' { '?' } else { c });
     Some(printable.take(MAX_DETAIL).collect())
 }
 
 /// The decoded value of the first parameter with this name. A name without `=` has an empty value.
 pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
-    form_urlencoded::parse(query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value.into())
+    form_urlencoded::parse(query.as_bytes())
+        .find(|(found, _)| found == name)
+        .map(|(_, value)| value.into())
 }
 
 /// Encodes text for a query. [`parameter`] decodes it.
@@ -80,7 +92,10 @@ pub(super) fn encode(text: &str) -> String {
 
 /// Whether a header such as `Accept` or `Content-Type` is this media type, with any parameters.
 pub(super) fn is_media_type(value: &str, media_type: &str) -> bool {
-    value.split(';').next().is_some_and(|found| found.trim().eq_ignore_ascii_case(media_type))
+    value
+        .split(';')
+        .next()
+        .is_some_and(|found| found.trim().eq_ignore_ascii_case(media_type))
 }
 
 #[cfg(test)]
@@ -93,8 +108,14 @@ mod tests {
 
     #[test]
     fn query_parameters_are_decoded() {
-        assert_eq!(parameter("vip=vi%5F1&verbose", "vip").as_deref(), Some("vi_1"));
-        assert_eq!(parameter("vip=vi%5F1&verbose", "verbose").as_deref(), Some(""));
+        assert_eq!(
+            parameter("vip=vi%5F1&verbose", "vip").as_deref(),
+            Some("vi_1")
+        );
+        assert_eq!(
+            parameter("vip=vi%5F1&verbose", "verbose").as_deref(),
+            Some("")
+        );
         assert_eq!(parameter("a=b+c%20d=e", "a").as_deref(), Some("b c d=e"));
         assert_eq!(parameter("&&", ""), None);
     }

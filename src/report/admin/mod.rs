@@ -5,8 +5,8 @@
 //!                    connections  paths                                implemented by the node
 //! ```
 //!
-//! The server shows the state of the daemon and passes on what operators ask for. It decides nothing itself. Over TCP,
-//! changes need a token.
+//! The server shows the state of the daemon and passes on what operators ask for. It decides
+//! nothing itself. Over TCP, changes need a token.
 
 mod access;
 mod bind;
@@ -28,12 +28,12 @@ mod tls;
 pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    ClientError, Target, adopt, fetch_connections, fetch_events, fetch_forecast, fetch_status, follow_events,
-    reload, set_override, upgrade,
+    ClientError, Target, adopt, fetch_connections, fetch_events, fetch_forecast, fetch_status,
+    follow_events, reload, set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadResult,
-    Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult,
+    ReloadResult, Reloaded, RequestCounts, Sources,
 };
 pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;
@@ -44,7 +44,8 @@ pub use overrides::{
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;
 
-/// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem document.
+/// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem
+/// document.
 pub fn fuzz(bytes: &[u8]) {
     let _ = (OverrideRequest::parse(bytes), http::problem_detail(bytes));
     let _ = http::parameter(&String::from_utf8_lossy(bytes), "vip");

@@ -1,4 +1,5 @@
-//! Endpoints for monitoring: `/livez`, `/readyz`, `/active`, `/metrics`, `/api/v1/status`, and the scrape targets.
+//! Endpoints for monitoring: `/livez`, `/readyz`, `/active`, `/metrics`, `/api/v1/status`, and the
+//! scrape targets.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -30,15 +31,27 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     let hang = status.control_loop_hang();
     let mut conditions = vec![("control loop".to_owned(), hang.is_none())];
     conditions.extend(status.conditions);
-    let unmet: Vec<&str> = conditions.iter().filter(|(_, met)| !met).map(|(name, _)| name.as_str()).collect();
-    let code = if unmet.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let unmet: Vec<&str> = conditions
+        .iter()
+        .filter(|(_, met)| !met)
+        .map(|(name, _)| name.as_str())
+        .collect();
+    let code = if unmet.is_empty() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     if parameter(query, "verbose").is_some() {
         let mut text = String::new();
         for (name, met) in &conditions {
             let (sign, word) = if *met { ('+', "ok") } else { ('-', "not ok") };
             writeln!(text, "[{sign}] {name}: {word}").expect("writing to a String cannot fail");
         }
-        text += if unmet.is_empty() { "ready\n" } else { "not ready\n" };
+        text += if unmet.is_empty() {
+            "ready\n"
+        } else {
+            "not ready\n"
+        };
         return reply(code, TEXT, text);
     }
     match hang {
@@ -51,17 +64,29 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
 /// For load balancers and scripts: status 200 on the holder of the VIP only.
 pub(super) fn active(query: &str, context: &Context) -> Reply {
     let Some(name) = parameter(query, "vip") else {
-        return problem(StatusCode::BAD_REQUEST, "the VIP is missing: use `/active?vip=NAME`");
+        return problem(
+            StatusCode::BAD_REQUEST,
+            "the VIP is missing: use `/active?vip=NAME`",
+        );
     };
     let status = context.daemon.summary();
     if let Some(hang) = status.control_loop_hang() {
         return problem(StatusCode::SERVICE_UNAVAILABLE, &hang);
     }
-    match status.vips.iter().find(|vip| vip.name == name).map(|vip| vip.state) {
+    match status
+        .vips
+        .iter()
+        .find(|vip| vip.name == name)
+        .map(|vip| vip.state)
+    {
         Some(VipState::Active) => reply(StatusCode::OK, TEXT, "active\n"),
         Some(state @ (VipState::Initialize | VipState::Backup)) => problem(
             StatusCode::SERVICE_UNAVAILABLE,
-            &format!("`{}` does not hold `{name}`: its state is `{}`", status.node, state.as_str()),
+            &format!(
+                "`{}` does not hold `{name}`: its state is `{}`",
+                status.node,
+                state.as_str()
+            ),
         ),
         None => problem(StatusCode::NOT_FOUND, &format!("there is no VIP `{name}`")),
     }
@@ -69,13 +94,19 @@ pub(super) fn active(query: &str, context: &Context) -> Reply {
 
 /// The document for Prometheus' `http_sd_configs`: every node of the cluster.
 ///
-/// Prometheus asks several nodes, and merges equal targets only if all their labels are equal. So the labels must not
-/// depend on the node that answers.
+/// Prometheus asks several nodes, and merges equal targets only if all their labels are equal. So
+/// the labels must not depend on the node that answers.
 pub(super) fn scrape_targets(context: &Context) -> Reply {
     let cluster = context.daemon.summary().cluster;
-    let group =
-        |(node, address)| json!({ "targets": [address], "labels": { "cluster": cluster, "node": node } });
-    json(&context.daemon.scrape_targets().into_iter().map(group).collect::<Vec<_>>())
+    let group = |(node, address)| json!({ "targets": [address], "labels": { "cluster": cluster, "node": node } });
+    json(
+        &context
+            .daemon
+            .scrape_targets()
+            .into_iter()
+            .map(group)
+            .collect::<Vec<_>>(),
+    )
 }
 
 pub(super) fn metrics(headers: &HeaderMap, context: &Context) -> Reply {
@@ -89,27 +120,41 @@ pub(super) fn metrics(headers: &HeaderMap, context: &Context) -> Reply {
         return reply(StatusCode::OK, content_type, text);
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let body = encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()).expect("a Vec takes all");
+    let body = encoder
+        .write_all(text.as_bytes())
+        .and_then(|()| encoder.finish())
+        .expect("a Vec takes all");
     let mut reply = reply(StatusCode::OK, content_type, body);
-    reply.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    reply
+        .headers_mut()
+        .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     reply
 }
 
 /// Whether the client names gzip, and doesn't refuse it with `q=0` (RFC 9110, section 12.5.3).
 fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    let accepted = headers
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
-        let quality = weight.split_once('=').and_then(|(_, number)| number.trim().parse::<f32>().ok());
+        let quality = weight
+            .split_once('=')
+            .and_then(|(_, number)| number.trim().parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && quality > Some(0.0)
     })
 }
 
 /// Whether the client prefers `OpenMetrics` 1.0.0 to plain text (RFC 9110, section 12.5.1).
 ///
-/// A client that accepts everything (`*/*`) gets plain text, which all versions of all collectors can read.
+/// A client that accepts everything (`*/*`) gets plain text, which all versions of all collectors
+/// can read.
 fn wants_open_metrics(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let accepted = headers
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     let (mut open_metrics, mut text) = (0.0_f32, 0.0_f32);
     for range in accepted.flat_map(|value| value.split(',')) {
         let mut parts = range.split(';').map(str::trim);
@@ -117,7 +162,14 @@ fn wants_open_metrics(headers: &HeaderMap) -> bool {
         let (mut quality, mut version) = (1.0_f32, None);
         for (key, value) in parts.filter_map(|part| part.split_once('=')) {
             match key.trim().to_ascii_lowercase().as_str() {
-                "q" => quality = value.trim().parse().ok().filter(|q| (0.0..=1.0).contains(q)).unwrap_or(0.0),
+                "q" => {
+                    quality = value
+                        .trim()
+                        .parse()
+                        .ok()
+                        .filter(|q| (0.0..=1.0).contains(q))
+                        .unwrap_or(0.0)
+                }
                 "version" => version = Some(value.trim().trim_matches('"')),
                 _ => {}
             }
@@ -145,7 +197,10 @@ mod tests {
     #[test]
     fn gzip_is_for_clients_that_name_it_and_do_not_refuse_it() {
         let accepts = |value| {
-            accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(value))]))
+            accepts_gzip(&HeaderMap::from_iter([(
+                header::ACCEPT_ENCODING,
+                HeaderValue::from_static(value),
+            )]))
         };
         assert_eq!(
             ["gzip", "br, GZip;q=0.5", "gzip; q=0", "identity", ""].map(accepts),
@@ -157,9 +212,11 @@ mod tests {
     fn open_metrics_is_for_clients_that_name_and_prefer_it() {
         let prometheus = "application/openmetrics-text;version=1.0.0,\
                           application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
-        for accept in
-            [prometheus, "application/openmetrics-text", "Application/OpenMetrics-Text; Version=\"1.0.0\""]
-        {
+        for accept in [
+            prometheus,
+            "application/openmetrics-text",
+            "Application/OpenMetrics-Text; Version=\"1.0.0\"",
+        ] {
             assert!(wants(accept), "{accept}");
         }
         for accept in [

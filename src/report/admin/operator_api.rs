@@ -22,12 +22,20 @@ const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// For a forecast or a list of connections. Shorter than the time for which a client waits.
 const READ_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a connection.
+/// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a
+/// connection.
 pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
-pub(super) async fn set_override(request: Request<Incoming>, operator: String, daemon: &dyn Daemon) -> Reply {
+pub(super) async fn set_override(
+    request: Request<Incoming>,
+    operator: String,
+    daemon: &dyn Daemon,
+) -> Reply {
     if !is_json(&request) {
-        return closing(problem(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be `application/json`"));
+        return closing(problem(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "the body must be `application/json`",
+        ));
     }
     // The announced length of the body, before it arrives.
     if request.body().size_hint().lower() > MAX_BODY as u64 {
@@ -44,22 +52,34 @@ pub(super) async fn set_override(request: Request<Incoming>, operator: String, d
     };
     match result_within(OVERRIDE_TIMEOUT, daemon.set_override(request, operator)).await {
         Some(Ok(overrides)) => json(&overrides),
-        Some(Err(OverrideRefused::UnknownTarget(detail))) => problem(StatusCode::NOT_FOUND, &detail),
+        Some(Err(OverrideRefused::UnknownTarget(detail))) => {
+            problem(StatusCode::NOT_FOUND, &detail)
+        }
         Some(Err(refused @ OverrideRefused::TooMany)) => unavailable(&refused.to_string()),
         None => unavailable("the node is too busy for this change: try again"),
     }
 }
 
 /// Takes a VIP from keepalived; with `?undo` gives it back.
-pub(super) async fn adopt(request: &Request<Incoming>, operator: String, daemon: &dyn Daemon) -> Reply {
+pub(super) async fn adopt(
+    request: &Request<Incoming>,
+    operator: String,
+    daemon: &dyn Daemon,
+) -> Reply {
     let query = request.uri().query().unwrap_or_default();
-    let Some(vip) = parameter(query, "vip").filter(|vip| is_name(vip) && request.body().is_end_stream())
+    let Some(vip) =
+        parameter(query, "vip").filter(|vip| is_name(vip) && request.body().is_end_stream())
     else {
         let detail = "this request needs the name of a VIP in `vip`, and no body";
         return closing(problem(StatusCode::BAD_REQUEST, detail));
     };
     let undo = parameter(query, "undo").is_some();
-    match result_within(ADOPT_TIMEOUT, daemon.adopt(AdoptRequest { vip, undo }, operator)).await {
+    match result_within(
+        ADOPT_TIMEOUT,
+        daemon.adopt(AdoptRequest { vip, undo }, operator),
+    )
+    .await
+    {
         Some(Ok(sentence)) => json(&sentence),
         Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report.to_string()),
         None => unavailable("the node did not answer in time"),
@@ -85,7 +105,10 @@ pub(super) async fn reload(
 /// Which node would hold a VIP after changes, for example `?vip=vi_1&if=ha1+down`.
 pub(super) async fn forecast(query: &str, daemon: &dyn Daemon) -> Reply {
     let (Some(vip), Some(changes)) = (parameter(query, "vip"), parameter(query, "if")) else {
-        return problem(StatusCode::BAD_REQUEST, "use `/api/v1/forecast?vip=NAME&if=CHANGES`");
+        return problem(
+            StatusCode::BAD_REQUEST,
+            "use `/api/v1/forecast?vip=NAME&if=CHANGES`",
+        );
     };
     match result_within(READ_TIMEOUT, daemon.forecast(vip, changes)).await {
         Some(Ok(vip)) => json(&vip),
@@ -98,9 +121,16 @@ pub(super) async fn forecast(query: &str, daemon: &dyn Daemon) -> Reply {
 pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
     let service = parameter(query, "service");
     if let Some(name) = &service
-        && daemon.summary().services.iter().all(|known| known.name != *name)
+        && daemon
+            .summary()
+            .services
+            .iter()
+            .all(|known| known.name != *name)
     {
-        return problem(StatusCode::NOT_FOUND, &format!("there is no service `{name}`"));
+        return problem(
+            StatusCode::NOT_FOUND,
+            &format!("there is no service `{name}`"),
+        );
     }
     match result_within(READ_TIMEOUT, daemon.connections(service)).await {
         Some(list) => json(&list),
@@ -113,14 +143,21 @@ async fn result_within<T>(limit: Duration, result: oneshot::Receiver<T>) -> Opti
     timeout(limit, result).await.ok()?.ok()
 }
 
-/// Also protects against forms of foreign web pages: for this type, a browser asks for permission first.
+/// Also protects against forms of foreign web pages: for this type, a browser asks for permission
+/// first.
 fn is_json<B>(request: &Request<B>) -> bool {
-    let value = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let value = request
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
     value.is_some_and(|value| is_media_type(value, JSON))
 }
 
 fn too_large() -> Reply {
-    problem(StatusCode::PAYLOAD_TOO_LARGE, &format!("the body has more than {MAX_BODY} bytes"))
+    problem(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        &format!("the body has more than {MAX_BODY} bytes"),
+    )
 }
 
 fn unavailable(detail: &str) -> Reply {
@@ -133,13 +170,30 @@ mod tests {
 
     #[test]
     fn json_is_recognized_by_its_media_type() {
-        let request = |value: &str| Request::post("/").header(header::CONTENT_TYPE, value).body(());
+        let request = |value: &str| {
+            Request::post("/")
+                .header(header::CONTENT_TYPE, value)
+                .body(())
+        };
         for value in ["application/json", "Application/JSON; charset=utf-8"] {
-            assert!(is_json(&request(value).expect("a valid request")), "{value}");
+            assert!(
+                is_json(&request(value).expect("a valid request")),
+                "{value}"
+            );
         }
-        for value in ["text/plain", "application/jsonp", "", "application/x-www-form-urlencoded"] {
-            assert!(!is_json(&request(value).expect("a valid request")), "{value}");
+        for value in [
+            "text/plain",
+            "application/jsonp",
+            "",
+            "application/x-www-form-urlencoded",
+        ] {
+            assert!(
+                !is_json(&request(value).expect("a valid request")),
+                "{value}"
+            );
         }
-        assert!(!is_json(&Request::post("/").body(()).expect("a valid request")));
+        assert!(!is_json(
+            &Request::post("/").body(()).expect("a valid request")
+        ));
     }
 }

@@ -1,7 +1,7 @@
 //! Operator overrides as JSON: the request for one, and the list of those in force.
 //!
-//! Requests are read strictly: an unknown field is an error, because a misspelled one would change something else
-//! than the operator meant. The list is read leniently: newer nodes may add fields.
+//! Requests are read strictly: an unknown field is an error, because a misspelled one would change
+//! something else than the operator meant. The list is read leniently: newer nodes may add fields.
 
 use std::fmt;
 use std::time::Duration;
@@ -41,7 +41,8 @@ pub enum OverrideSetting {
     State(AdminState),
     /// The weight of a backend; `None` is the configured one.
     Weight(Option<u16>),
-    /// The name of the node that holds a VIP whenever it can; `None` is the node with the highest priority.
+    /// The name of the node that holds a VIP whenever it can; `None` is the node with the highest
+    /// priority.
     Holder(Option<String>),
 }
 
@@ -57,7 +58,10 @@ pub struct OverrideList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideEntry {
     /// The backend, node or VIP.
-    #[serde(serialize_with = "serialize_target", deserialize_with = "deserialize_target")]
+    #[serde(
+        serialize_with = "serialize_target",
+        deserialize_with = "deserialize_target"
+    )]
     pub target: OverrideTarget,
     /// The overridden setting.
     #[serde(flatten)]
@@ -74,7 +78,11 @@ impl OverrideRequest {
     /// Reads the body of a `POST`. The error is the reason why no node can carry the request out.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
         let json: RequestJson = serde_json::from_slice(body).map_err(|error| error.to_string())?;
-        let duration = json.duration.as_deref().map(parse_override_duration).transpose();
+        let duration = json
+            .duration
+            .as_deref()
+            .map(parse_override_duration)
+            .transpose();
         let state = json.state.map(OverrideSetting::State);
         let weight = json.weight.map(OverrideSetting::Weight);
         let holder = json.holder.map(OverrideSetting::Holder);
@@ -107,7 +115,9 @@ impl OverrideRequest {
                     return invalid("a node has no weight");
                 }
                 (OverrideSetting::Weight(Some(weight)), _) if *weight > MAX_WEIGHT => {
-                    return invalid(&format!("weight {weight} is out of range: use 0 to {MAX_WEIGHT}"));
+                    return invalid(&format!(
+                        "weight {weight} is out of range: use 0 to {MAX_WEIGHT}"
+                    ));
                 }
                 (OverrideSetting::State(_) | OverrideSetting::Weight(_), _) => {}
             }
@@ -142,15 +152,29 @@ pub fn parse_override_duration(text: &str) -> Result<Duration, String> {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(clippy::option_option, reason = "`null` means the default, a missing field means no change")]
+#[allow(
+    clippy::option_option,
+    reason = "`null` means the default, a missing field means no change"
+)]
 struct RequestJson {
-    #[serde(serialize_with = "serialize_target", deserialize_with = "deserialize_target")]
+    #[serde(
+        serialize_with = "serialize_target",
+        deserialize_with = "deserialize_target"
+    )]
     target: OverrideTarget,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<AdminState>,
-    #[serde(default, deserialize_with = "some", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "some",
+        skip_serializing_if = "Option::is_none"
+    )]
     weight: Option<Option<u16>>,
-    #[serde(default, deserialize_with = "some", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "some",
+        skip_serializing_if = "Option::is_none"
+    )]
     holder: Option<Option<String>>,
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     duration: Option<String>,
@@ -164,11 +188,14 @@ fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Optio
 /// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services.
 pub fn parse_backend(text: &str) -> Result<OverrideTarget, String> {
     match text.split_once('/') {
-        Some((ALL_SERVICES, backend)) if is_name(backend) => {
-            Ok(OverrideTarget::Everywhere { backend: backend.into() })
-        }
+        Some((ALL_SERVICES, backend)) if is_name(backend) => Ok(OverrideTarget::Everywhere {
+            backend: backend.into(),
+        }),
         Some((service, backend)) if is_name(service) && is_name(backend) => {
-            Ok(OverrideTarget::Backend { service: service.into(), backend: backend.into() })
+            Ok(OverrideTarget::Backend {
+                service: service.into(),
+                backend: backend.into(),
+            })
         }
         _ => Err(format!("`{text}` is not `SERVICE/BACKEND` or `*/BACKEND`")),
     }
@@ -187,7 +214,11 @@ pub fn parse_vip(name: &str) -> Result<OverrideTarget, String> {
 }
 
 fn check_name(kind: &str, name: &str) -> Result<(), String> {
-    if is_name(name) { Ok(()) } else { Err(format!("`{name}` is not a valid {kind} name")) }
+    if is_name(name) {
+        Ok(())
+    } else {
+        Err(format!("`{name}` is not a valid {kind} name"))
+    }
 }
 
 /// An [`OverrideTarget`] in JSON, such as `{"backend": "myweb/web1"}`.
@@ -199,7 +230,10 @@ enum TargetJson {
     Vip(String),
 }
 
-fn serialize_target<S: Serializer>(target: &OverrideTarget, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_target<S: Serializer>(
+    target: &OverrideTarget,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let json = match target {
         OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. } => {
             TargetJson::Backend(target_text(target))
@@ -210,7 +244,9 @@ fn serialize_target<S: Serializer>(target: &OverrideTarget, serializer: S) -> Re
     json.serialize(serializer)
 }
 
-fn deserialize_target<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OverrideTarget, D::Error> {
+fn deserialize_target<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<OverrideTarget, D::Error> {
     let target = match TargetJson::deserialize(deserializer)? {
         TargetJson::Backend(text) => parse_backend(&text),
         TargetJson::Node(name) => parse_node(&name),
@@ -256,7 +292,10 @@ mod tests {
     use super::*;
 
     fn web1() -> OverrideTarget {
-        OverrideTarget::Backend { service: "myweb".into(), backend: "web1".into() }
+        OverrideTarget::Backend {
+            service: "myweb".into(),
+            backend: "web1".into(),
+        }
     }
 
     fn parse(text: &str) -> Result<OverrideRequest, String> {
@@ -266,7 +305,9 @@ mod tests {
     #[test]
     fn a_request_is_the_same_after_writing_and_reading_it() {
         let drain = OverrideSetting::State(AdminState::Drain);
-        let everywhere = OverrideTarget::Everywhere { backend: "web1".into() };
+        let everywhere = OverrideTarget::Everywhere {
+            backend: "web1".into(),
+        };
         let vip = OverrideTarget::Vip { vip: "vi_1".into() };
         let node = OverrideTarget::Node { node: "ha1".into() };
         let cases = [
@@ -278,7 +319,10 @@ mod tests {
                 r#"{"target":{"backend":"*/web1"},"state":"maint","weight":null}"#,
                 (
                     everywhere,
-                    vec![OverrideSetting::State(AdminState::Maint), OverrideSetting::Weight(None)],
+                    vec![
+                        OverrideSetting::State(AdminState::Maint),
+                        OverrideSetting::Weight(None),
+                    ],
                     None,
                 ),
             ),
@@ -288,16 +332,27 @@ mod tests {
             ),
             (
                 r#"{"target":{"vip":"vi_1"},"holder":"ha2","for":"10m"}"#,
-                (vip.clone(), vec![OverrideSetting::Holder(Some("ha2".into()))], Some(600)),
+                (
+                    vip.clone(),
+                    vec![OverrideSetting::Holder(Some("ha2".into()))],
+                    Some(600),
+                ),
             ),
-            (r#"{"target":{"vip":"vi_1"},"holder":null}"#, (vip, vec![OverrideSetting::Holder(None)], None)),
+            (
+                r#"{"target":{"vip":"vi_1"},"holder":null}"#,
+                (vip, vec![OverrideSetting::Holder(None)], None),
+            ),
             (
                 r#"{"target":{"node":"ha1"},"state":"ready"}"#,
                 (node, vec![OverrideSetting::State(AdminState::Ready)], None),
             ),
         ];
         for (text, (target, settings, seconds)) in cases {
-            let request = OverrideRequest { target, settings, duration: seconds.map(Duration::from_secs) };
+            let request = OverrideRequest {
+                target,
+                settings,
+                duration: seconds.map(Duration::from_secs),
+            };
             assert_eq!(parse(text), Ok(request.clone()), "{text}");
             assert_eq!(request.to_json(), text);
         }
@@ -309,27 +364,78 @@ mod tests {
             ("", "EOF"),
             ("[]", "expected"),
             ("{}", "`target`"),
-            (r#"{"target":{"backend":"myweb/web1"}}"#, "`state` or `weight` is missing"),
-            (r#"{"target":{"backend":"web1"},"state":"drain"}"#, "SERVICE/BACKEND"),
-            (r#"{"target":{"backend":"a/b/c"},"state":"drain"}"#, "SERVICE/BACKEND"),
-            (r#"{"target":{"backend":"myweb/*"},"state":"drain"}"#, "SERVICE/BACKEND"),
-            (r#"{"target":{"vip":"vi_1"},"state":"drain"}"#, "a VIP has only a `holder`"),
+            (
+                r#"{"target":{"backend":"myweb/web1"}}"#,
+                "`state` or `weight` is missing",
+            ),
+            (
+                r#"{"target":{"backend":"web1"},"state":"drain"}"#,
+                "SERVICE/BACKEND",
+            ),
+            (
+                r#"{"target":{"backend":"a/b/c"},"state":"drain"}"#,
+                "SERVICE/BACKEND",
+            ),
+            (
+                r#"{"target":{"backend":"myweb/*"},"state":"drain"}"#,
+                "SERVICE/BACKEND",
+            ),
+            (
+                r#"{"target":{"vip":"vi_1"},"state":"drain"}"#,
+                "a VIP has only a `holder`",
+            ),
             (r#"{"target":{"vip":"vi_1"}}"#, "a VIP needs a `holder`"),
-            (r#"{"target":{"vip":"vi_1"},"holder":"a b"}"#, "`a b` is not a valid node name"),
-            (r#"{"target":{"vip":"*/x"},"holder":"ha1"}"#, "`*/x` is not a valid VIP name"),
+            (
+                r#"{"target":{"vip":"vi_1"},"holder":"a b"}"#,
+                "`a b` is not a valid node name",
+            ),
+            (
+                r#"{"target":{"vip":"*/x"},"holder":"ha1"}"#,
+                "`*/x` is not a valid VIP name",
+            ),
             (r#"{"target":{"node":"ha1"},"holder":"ha1"}"#, "only a VIP"),
-            (r#"{"target":{"moon":"vi_1"},"state":"drain"}"#, "unknown variant `moon`"),
-            (r#"{"target":{"node":"a b"},"state":"drain"}"#, "`a b` is not a valid node name"),
+            (
+                r#"{"target":{"moon":"vi_1"},"state":"drain"}"#,
+                "unknown variant `moon`",
+            ),
+            (
+                r#"{"target":{"node":"a b"},"state":"drain"}"#,
+                "`a b` is not a valid node name",
+            ),
             (r#"{"target":{"node":"ha1"},"weight":5}"#, "no weight"),
-            (r#"{"target":{"node":"ha1"},"state":"asleep"}"#, "unknown variant `asleep`"),
-            (r#"{"target":{"node":"ha1"},"state":"drain","until":"noon"}"#, "unknown field `until`"),
-            (r#"{"target":{"node":"ha1"},"state":"drain","for":"30"}"#, "has no unit"),
-            (r#"{"target":{"node":"ha1"},"state":"drain","for":"1ms"}"#, "too short"),
-            (r#"{"target":{"node":"ha1"},"state":"drain","for":"99999999h"}"#, "too long"),
+            (
+                r#"{"target":{"node":"ha1"},"state":"asleep"}"#,
+                "unknown variant `asleep`",
+            ),
+            (
+                r#"{"target":{"node":"ha1"},"state":"drain","until":"noon"}"#,
+                "unknown field `until`",
+            ),
+            (
+                r#"{"target":{"node":"ha1"},"state":"drain","for":"30"}"#,
+                "has no unit",
+            ),
+            (
+                r#"{"target":{"node":"ha1"},"state":"drain","for":"1ms"}"#,
+                "too short",
+            ),
+            (
+                r#"{"target":{"node":"ha1"},"state":"drain","for":"99999999h"}"#,
+                "too long",
+            ),
             (r#"{"target":{"backend":"a/b"},"weight":257}"#, "0 to 256"),
-            (r#"{"target":{"backend":"a/b"},"weight":-1}"#, "invalid value"),
-            (r#"{"target":{"backend":"a/b"},"weight":70000}"#, "invalid value"),
-            (r#"{"target":{"backend":"a/b"},"weight":"default"}"#, "invalid type"),
+            (
+                r#"{"target":{"backend":"a/b"},"weight":-1}"#,
+                "invalid value",
+            ),
+            (
+                r#"{"target":{"backend":"a/b"},"weight":70000}"#,
+                "invalid value",
+            ),
+            (
+                r#"{"target":{"backend":"a/b"},"weight":"default"}"#,
+                "invalid type",
+            ),
         ] {
             let error = parse(text).expect_err(text);
             assert!(error.contains(reason), "{text}: {error}");
@@ -339,8 +445,13 @@ mod tests {
     #[test]
     fn a_list_is_the_same_after_writing_and_reading_it() {
         let since: Timestamp = "2026-11-22T10:00:00Z".parse().expect("a valid timestamp");
-        let entry =
-            |setting, expires| OverrideEntry { target: web1(), setting, since, expires, by: "ha1".into() };
+        let entry = |setting, expires| OverrideEntry {
+            target: web1(),
+            setting,
+            since,
+            expires,
+            by: "ha1".into(),
+        };
         let list = OverrideList {
             entries: vec![
                 entry(OverrideSetting::State(AdminState::Drain), Some(since)),
@@ -351,6 +462,9 @@ mod tests {
         let text = serde_json::to_string(&list).expect("it can be written");
         assert!(text.contains(r#"{"words":[{"target":{"backend":"myweb/web1"},"state":"drain","since":"2026-11-22T10:00:00Z","expires":"2026-11-22T10:00:00Z","by":"ha1"}"#), "{text}");
         assert!(text.contains(r#""weight":null,"since""#), "{text}");
-        assert_eq!(serde_json::from_str::<OverrideList>(&text).expect("it can be read"), list);
+        assert_eq!(
+            serde_json::from_str::<OverrideList>(&text).expect("it can be read"),
+            list
+        );
     }
 }

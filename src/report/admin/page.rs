@@ -1,8 +1,9 @@
-//! The status page: the verdict and the problems first, then the holder of each VIP, nodes, services, and the latest events.
+//! The status page: the verdict and the problems first, then the holder of each VIP, nodes,
+//! services, and the latest events.
 //!
-//! The server renders the complete document. With the script ([`SCRIPT`]), the browser fetches it again after each
-//! event and updates what has changed. Without a script, the page reloads itself. Names from other nodes are untrusted
-//! text; the template escapes them.
+//! The server renders the complete document. With the script ([`SCRIPT`]), the browser fetches it
+//! again after each event and updates what has changed. Without a script, the page reloads itself.
+//! Names from other nodes are untrusted text; the template escapes them.
 
 mod controls;
 mod tables;
@@ -62,8 +63,14 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
 /// The file of the page with this path, if there is one.
 pub(super) fn file(path: &str) -> Option<Reply> {
     match path {
-        STYLE => Some(secured("text/css; charset=utf-8", include_str!("page/page.css"))),
-        SCRIPT => Some(secured("text/javascript; charset=utf-8", include_str!("page/page.js"))),
+        STYLE => Some(secured(
+            "text/css; charset=utf-8",
+            include_str!("page/page.css"),
+        )),
+        SCRIPT => Some(secured(
+            "text/javascript; charset=utf-8",
+            include_str!("page/page.js"),
+        )),
         ICON => Some(secured("image/svg+xml", include_str!("page/page.svg"))),
         _ => None,
     }
@@ -72,7 +79,10 @@ pub(super) fn file(path: &str) -> Option<Reply> {
 fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
     let mut reply = reply(StatusCode::OK, content_type, body);
     for (name, value) in SECURITY_HEADERS {
-        reply.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        reply.headers_mut().insert(
+            HeaderName::from_static(name),
+            HeaderValue::from_static(value),
+        );
     }
     reply
 }
@@ -136,20 +146,29 @@ fn document(page: &Page<'_>) -> Markup {
     }
 }
 
-/// The text of the browser's tab: the holder of each VIP, with a `!` in front if there is a problem.
+/// The text of the browser's tab: the holder of each VIP, with a `!` in front if there is a
+/// problem.
 fn title(status: &Status) -> String {
     let holders: Vec<String> = status
         .vips
         .iter()
-        .map(|vip| format!("{} on {}", vip.name, vip.holder.as_deref().unwrap_or("no node")))
+        .map(|vip| {
+            format!(
+                "{} on {}",
+                vip.name,
+                vip.holder.as_deref().unwrap_or("no node")
+            )
+        })
         .collect();
     let mark = if status.is_degraded() { "! " } else { "" };
     format!("{mark}{} · {}", holders.join(", "), status.cluster)
 }
 
 fn problems(status: &Status) -> Markup {
-    let (degraded, notes): (Vec<_>, Vec<_>) =
-        status.problems.iter().partition(|problem| problem.kind.degrades());
+    let (degraded, notes): (Vec<_>, Vec<_>) = status
+        .problems
+        .iter()
+        .partition(|problem| problem.kind.degrades());
     let items = |problems: &[&ProblemText]| {
         html! {
             @for problem in problems {
@@ -194,7 +213,11 @@ fn with_names(sentence: &str) -> Markup {
 /// Details of the node that serves the page.
 fn node(status: &Status) -> Markup {
     let own = status.own_member();
-    let alive = status.members.iter().filter(|member| member.state == MemberState::Alive).count();
+    let alive = status
+        .members
+        .iter()
+        .filter(|member| member.state == MemberState::Alive)
+        .count();
     html! {
         section #node aria-labelledby="node-title" {
             h2 #node-title { "Node " (status.node) }
@@ -243,14 +266,23 @@ fn events(events: &[Arc<Event>]) -> Markup {
 }
 
 fn event(event: &Event) -> Markup {
-    let text = |key: &str| event.fields.get(key).and_then(Value::as_str).unwrap_or_default();
+    let text = |key: &str| {
+        event
+            .fields
+            .get(key)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
     let (timestamp, level, name) = (text("timestamp"), text("level"), text("event"));
     // The time of `2026-11-22T17:38:12.836083Z`.
     let time = timestamp.get(11..19).unwrap_or(timestamp);
-    let other =
-        event.fields.iter().filter(|(key, _)| !["timestamp", "level", "event"].contains(&key.as_str()));
+    let other = event
+        .fields
+        .iter()
+        .filter(|(key, _)| !["timestamp", "level", "event"].contains(&key.as_str()));
     let description = VOCABULARY.iter().find(|known| known.name == name);
-    let sentence = description.map_or_else(|| name.to_owned(), |known| known.sentence(&event.fields));
+    let sentence =
+        description.map_or_else(|| name.to_owned(), |known| known.sentence(&event.fields));
     html! {
         li.info[level == "INFO"].warn[level == "WARN"].error[level == "ERROR"] {
             details id=(format!("event-{}", event.id)) {

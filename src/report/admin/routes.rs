@@ -43,13 +43,23 @@ pub(super) const PATHS: [&str; 17] = [
 ];
 
 /// The paths for monitoring systems and load balancers. These may use any name for this node.
-const MONITORING: [&str; 5] = ["/livez", "/readyz", "/active", "/metrics", "/api/v1/prometheus/targets"];
+const MONITORING: [&str; 5] = [
+    "/livez",
+    "/readyz",
+    "/active",
+    "/metrics",
+    "/api/v1/prometheus/targets",
+];
 
 /// How long a request waits for the control loop.
 const REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Answers one request, and counts it.
-pub(super) async fn answer(request: Request<Incoming>, client: &Client, context: &Context) -> Reply {
+pub(super) async fn answer(
+    request: Request<Incoming>,
+    client: &Client,
+    context: &Context,
+) -> Reply {
     let path = PATHS.into_iter().find(|path| *path == request.uri().path());
     let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
     let needed = match *request.method() {
@@ -73,7 +83,10 @@ pub(super) async fn answer(request: Request<Incoming>, client: &Client, context:
     context.requests.count(path, reply.status());
     let headers = reply.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     reply
 }
 
@@ -93,17 +106,21 @@ async fn answer_path(
                 url.path = path,
                 http.response.status_code = Empty,
             );
-            let reply = change(path, request, client, context).instrument(span.clone()).await;
+            let reply = change(path, request, client, context)
+                .instrument(span.clone())
+                .await;
             span.record("http.response.status_code", reply.status().as_u16());
             reply
         }
         (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
         (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (&Method::GET | &Method::HEAD, FORECAST) => {
-            operator_api::forecast(request.uri().query().unwrap_or_default(), &*context.daemon).await
+            operator_api::forecast(request.uri().query().unwrap_or_default(), &*context.daemon)
+                .await
         }
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
-            operator_api::connections(request.uri().query().unwrap_or_default(), &*context.daemon).await
+            operator_api::connections(request.uri().query().unwrap_or_default(), &*context.daemon)
+                .await
         }
         (&Method::GET | &Method::HEAD, _) => {
             // Without an answer the last state is shown, with its age.
@@ -116,7 +133,12 @@ async fn answer_path(
 }
 
 /// Answers a `POST`. Each one needs an operator's rights.
-async fn change(path: &str, request: Request<Incoming>, client: &Client, context: &Context) -> Reply {
+async fn change(
+    path: &str,
+    request: Request<Incoming>,
+    client: &Client,
+    context: &Context,
+) -> Reply {
     let operator = match authorize(&request, client.transport, context.token.as_ref()) {
         Ok(operator) => operator,
         Err(denied) => return closing(*denied),
@@ -134,7 +156,10 @@ async fn change(path: &str, request: Request<Incoming>, client: &Client, context
 
 fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Context) -> Reply {
     if !request.body().is_end_stream() {
-        return closing(problem(StatusCode::BAD_REQUEST, "a request to read takes no body"));
+        return closing(problem(
+            StatusCode::BAD_REQUEST,
+            "a request to read takes no body",
+        ));
     }
     let query = request.uri().query().unwrap_or_default();
     match path {
@@ -160,7 +185,12 @@ fn not_found() -> Reply {
 }
 
 fn method_not_allowed(allowed: &'static str) -> Reply {
-    let mut reply = problem(StatusCode::METHOD_NOT_ALLOWED, &format!("this path allows only {allowed}"));
-    reply.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+    let mut reply = problem(
+        StatusCode::METHOD_NOT_ALLOWED,
+        &format!("this path allows only {allowed}"),
+    );
+    reply
+        .headers_mut()
+        .insert(header::ALLOW, HeaderValue::from_static(allowed));
     reply
 }

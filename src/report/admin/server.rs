@@ -1,9 +1,10 @@
 //! Accepts connections, and limits their number, the size of their requests, and their idle time.
 //!
-//! The server shares its thread with other work, so its cost must be bounded. It closes a connection after some time
-//! without a complete request, or without an event taken by the client. This covers idle clients, clients that send
-//! their request byte by byte, and clients that do not read the reply. When a listener has its maximum of connections,
-//! a new one replaces the one that was idle for longest. So no client can lock out the others.
+//! The server shares its thread with other work, so its cost must be bounded. It closes a
+//! connection after some time without a complete request, or without an event taken by the client.
+//! This covers idle clients, clients that send their request byte by byte, and clients that do not
+//! read the reply. When a listener has its maximum of connections, a new one replaces the one that
+//! was idle for longest. So no client can lock out the others.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -51,8 +52,8 @@ pub struct Listeners {
 pub struct NodeListener {
     /// The node's address with `admin.node_port`.
     pub address: SocketAddr,
-    /// The socket at `address`. The server opens it if it is missing. It stays open through reloads and upgrades, because another
-    /// user could take a free port and get the operators' token.
+    /// The socket at `address`. The server opens it if it is missing. It stays open through reloads
+    /// and upgrades, because another user could take a free port and get the operators' token.
     pub socket: Arc<OnceLock<std::net::TcpListener>>,
     access: Access,
     certificate: Option<Certificate>,
@@ -63,7 +64,12 @@ impl NodeListener {
     pub fn new(admin: &Admin, node: IpAddr, certificate: Option<Certificate>) -> Option<Self> {
         let configured = admin.node_port.as_ref()?;
         let address = SocketAddr::new(node, configured.port);
-        Some(Self { address, socket: Arc::default(), access: configured.access, certificate })
+        Some(Self {
+            address,
+            socket: Arc::default(),
+            access: configured.access,
+            certificate,
+        })
     }
 }
 
@@ -77,7 +83,10 @@ struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         // Prometheus scrapes every 15 s on one connection.
-        Self { connections: 64, idle_timeout: Duration::from_secs(30) }
+        Self {
+            connections: 64,
+            idle_timeout: Duration::from_secs(30),
+        }
     }
 }
 
@@ -87,27 +96,57 @@ const MAX_HEADERS: usize = 64;
 /// The pause after a failed `accept`, which usually means that descriptors or memory are used up.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Answers requests until it is dropped. Then it closes all connections and removes the Unix socket.
+/// Answers requests until it is dropped. Then it closes all connections and removes the Unix
+/// socket.
 ///
-/// Needs a tokio runtime with I/O and time. It is not `Send`: use `block_on` or a `LocalSet`. Fails only if a listener
-/// cannot be registered with the runtime.
+/// Needs a tokio runtime with I/O and time. It is not `Send`: use `block_on` or a `LocalSet`. Fails
+/// only if a listener cannot be registered with the runtime.
 pub async fn serve(listeners: Listeners, sources: Sources) -> io::Result<Infallible> {
     serve_with_limits(listeners, sources, Limits::default()).await
 }
 
-async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limits) -> io::Result<Infallible> {
+async fn serve_with_limits(
+    listeners: Listeners,
+    sources: Sources,
+    limits: Limits,
+) -> io::Result<Infallible> {
     let tcp = listeners.tcp.map(TcpListener::from_std).transpose()?;
-    let (socket, _removal) = listeners.socket.map(|socket| (socket.listener, socket.removal)).unzip();
+    let (socket, _removal) = listeners
+        .socket
+        .map(|socket| (socket.listener, socket.removal))
+        .unzip();
     let socket = socket.map(UnixListener::from_std).transpose()?;
-    let Sources { daemon, token, names, events } = sources;
+    let Sources {
+        daemon,
+        token,
+        names,
+        events,
+    } = sources;
     let requests = RequestCounter::new(routes::PATHS.into_iter());
-    let context = Rc::new(Context { daemon, token, names, events, requests });
+    let context = Rc::new(Context {
+        daemon,
+        token,
+        names,
+        events,
+        requests,
+    });
     let serve_tcp = async {
-        let Some(tcp) = tcp else { return pending().await };
-        accept(async || accept_tcp(&tcp, limits).await, Access::Write, || None, &context, limits).await
+        let Some(tcp) = tcp else {
+            return pending().await;
+        };
+        accept(
+            async || accept_tcp(&tcp, limits).await,
+            Access::Write,
+            || None,
+            &context,
+            limits,
+        )
+        .await
     };
     let serve_socket = async {
-        let Some(socket) = socket else { return pending().await };
+        let Some(socket) = socket else {
+            return pending().await;
+        };
         let next = async || {
             let (stream, _) = socket.accept().await?;
             let uid = stream.peer_cred().ok().map(|peer| peer.uid());
@@ -127,26 +166,48 @@ async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limit
         .await
 }
 
-/// Serves the node's own address. Open connections continue after a renewal of the certificate, and end after other changes.
+/// Serves the node's own address. Open connections continue after a renewal of the certificate, and
+/// end after other changes.
 async fn serve_node(
     settings: Option<watch::Receiver<Option<NodeListener>>>,
     context: &Rc<Context>,
     limits: Limits,
 ) -> io::Result<Infallible> {
-    let Some(settings) = settings else { return pending().await };
+    let Some(settings) = settings else {
+        return pending().await;
+    };
     let mut changes = settings.clone();
-    let summary = |node: &NodeListener| (Arc::as_ptr(&node.socket), node.access, node.certificate.is_some());
+    let summary = |node: &NodeListener| {
+        (
+            Arc::as_ptr(&node.socket),
+            node.access,
+            node.certificate.is_some(),
+        )
+    };
     loop {
         let current = settings.borrow().clone();
         let serve = async {
-            let Some(node) = &current else { return pending().await };
+            let Some(node) = &current else {
+                return pending().await;
+            };
             let tcp = bind_when_possible(node).await;
             let certificate = || {
-                let renewed = settings.borrow().as_ref().and_then(|latest| latest.certificate.clone());
-                // A reload that removes the certificate ends this loop. Until then, no client gets a connection without TLS.
+                let renewed = settings
+                    .borrow()
+                    .as_ref()
+                    .and_then(|latest| latest.certificate.clone());
+                // A reload that removes the certificate ends this loop. Until then, no client gets
+                // a connection without TLS.
                 renewed.or_else(|| node.certificate.clone())
             };
-            accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits).await
+            accept(
+                async || accept_tcp(&tcp, limits).await,
+                node.access,
+                certificate,
+                context,
+                limits,
+            )
+            .await
         };
         tokio::select! {
             never = serve => return never,
@@ -155,8 +216,13 @@ async fn serve_node(
     }
 }
 
-/// The port was free when the configuration was checked. Since then the node's address can have changed.
-async fn bind_when_possible(NodeListener { address, socket, .. }: &NodeListener) -> TcpListener {
+/// The port was free when the configuration was checked. Since then the node's address can have
+/// changed.
+async fn bind_when_possible(
+    NodeListener {
+        address, socket, ..
+    }: &NodeListener,
+) -> TcpListener {
     const REPORTED_ATTEMPT: u64 = 20;
     let open = || {
         let listener = match socket.get() {
@@ -204,7 +270,8 @@ where
     let mut tasks = JoinSet::new();
     let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
     let mut connections: Vec<Connection> = Vec::with_capacity(limits.connections);
-    // Closed for a client when the process has no other descriptor left: the status tells the operator so.
+    // Closed for a client when the process has no other descriptor left: the status tells the
+    // operator so.
     let mut spare_descriptor = UnixDatagram::unbound().ok();
     let mut pause = context.daemon.pause();
     loop {
@@ -232,8 +299,10 @@ where
         };
         connections.retain(|connection| !connection.task.is_finished());
         if connections.len() >= limits.connections {
-            let idlest =
-                connections.iter().enumerate().min_by_key(|(_, connection)| connection.last_active.get());
+            let idlest = connections
+                .iter()
+                .enumerate()
+                .min_by_key(|(_, connection)| connection.last_active.get());
             if let Some((index, _)) = idlest {
                 connections.swap_remove(index).task.abort();
             }
@@ -257,7 +326,9 @@ where
             };
             match timeout(limits.idle_timeout, certificate.accept(stream)).await {
                 Ok(Ok(stream)) => serve_connection(Box::new(stream), client, context).await,
-                Ok(Err(error)) => tracing::debug!(%error, "the TLS handshake of an admin connection failed"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "the TLS handshake of an admin connection failed")
+                }
                 Err(_idle) => {}
             }
         });

@@ -33,15 +33,24 @@ fn unusable(path: &Path, reason: impl Display) -> Failure {
 
 impl Certificate {
     /// Reads the files that the configuration names, if it names any.
-    pub fn read(admin: &Admin, open: impl Fn(&Path) -> io::Result<File>) -> Result<Option<Self>, Failure> {
-        let Some([chain_file, key_file]) = admin.node_port.as_ref().and_then(|node| node.tls_files.as_ref())
+    pub fn read(
+        admin: &Admin,
+        open: impl Fn(&Path) -> io::Result<File>,
+    ) -> Result<Option<Self>, Failure> {
+        let Some([chain_file, key_file]) = admin
+            .node_port
+            .as_ref()
+            .and_then(|node| node.tls_files.as_ref())
         else {
             return Ok(None);
         };
         let chain = read_pem(chain_file, open(chain_file), "certificate")?;
-        let key: PrivateKeyDer<'_> = read_pem(key_file, open(key_file), "private key")?.swap_remove(0);
-        let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        match builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key)) {
+        let key: PrivateKeyDer<'_> =
+            read_pem(key_file, open(key_file), "private key")?.swap_remove(0);
+        let builder =
+            ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        match builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        {
             Ok(config) => Ok(Some(Self(Arc::new(config)))),
             Err(rustls::Error::InconsistentKeys(_)) => {
                 Err(unusable(key_file, "the key belongs to another certificate"))
@@ -69,10 +78,16 @@ pub(super) async fn connect(
         read_pem(ca_file, File::open(ca_file), "certificate").map_err(io::Error::other)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let config = builder.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth();
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config = builder
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(Arc::new(config)).connect(name, stream).await
+    TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await
 }
 
 #[allow(
@@ -84,11 +99,17 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns at least one item. The error contains no part of the file, which may be secret.
-fn read_pem<T: PemObject>(path: &Path, file: io::Result<File>, item: &str) -> Result<Vec<T>, Failure> {
+fn read_pem<T: PemObject>(
+    path: &Path,
+    file: io::Result<File>,
+    item: &str,
+) -> Result<Vec<T>, Failure> {
     let mut bytes = Vec::new();
     file.and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
         .map_err(|error| unusable(path, error))?;
-    let items =
-        T::pem_slice_iter(&bytes).collect::<Result<Vec<T>, _>>().ok().filter(|items| !items.is_empty());
+    let items = T::pem_slice_iter(&bytes)
+        .collect::<Result<Vec<T>, _>>()
+        .ok()
+        .filter(|items| !items.is_empty());
     items.ok_or_else(|| unusable(path, format!("it has no complete {item} in PEM format")))
 }

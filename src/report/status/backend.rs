@@ -20,16 +20,19 @@ pub struct Backend {
     /// Why the lookup of its name fails. The last known addresses stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lookup_failure: Option<String>,
-    /// The verdict of this node's own health checks, which decides where this node sends connections.
+    /// The verdict of this node's own health checks, which decides where this node sends
+    /// connections.
     pub health: Verdict,
-    /// Why this node's latest health check failed, while the backend is down: `refused`, `timeout`, `HTTP status 503`, …
-    /// If it is up: why it gets no new connections, although no operator has drained it.
+    /// Why this node's latest health check failed, while the backend is down: `refused`, `timeout`,
+    /// `HTTP status 503`, … If it is up: why it gets no new connections, although no operator has
+    /// drained it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Since when this daemon has seen it down; absent while it is not down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
-    /// Whether the backend is down only because it has another role than its check asks for. See `tests_role`.
+    /// Whether the backend is down only because it has another role than its check asks for. See
+    /// `tests_role`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_other_role: bool,
     /// The state that operators have set.
@@ -42,7 +45,8 @@ pub struct Backend {
     pub weight: u16,
     /// Connections from this node to it that are open.
     pub connections_active: u64,
-    /// Connections from this node to it since this node's start; absent while the proxy has no counters for it.
+    /// Connections from this node to it since this node's start; absent while the proxy has no
+    /// counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Connections from the other nodes to it that are open. This number is about two seconds old.
@@ -79,17 +83,25 @@ pub struct Endpoint {
 impl Backend {
     /// Connections from all nodes to it that are open.
     pub fn cluster_connections(&self) -> u64 {
-        self.connections_active.saturating_add(self.connections_elsewhere)
+        self.connections_active
+            .saturating_add(self.connections_elsewhere)
     }
 
     /// The backend's address, with a note if its name can't be looked up.
     pub(crate) fn address_text(&self) -> String {
-        let note = if self.lookup_failure.is_some() { " (lookup fails)" } else { "" };
+        let note = if self.lookup_failure.is_some() {
+            " (lookup fails)"
+        } else {
+            ""
+        };
         format!("{}{note}", self.address)
     }
 
-    /// Whether this node's verdict differs from that of the majority. An unknown verdict does not differ.
+    /// Whether this node's verdict differs from that of the majority. An unknown verdict does not
+    /// differ.
     pub fn is_disputed(&self) -> bool {
-        self.health != self.agreed && self.health != Verdict::Unknown && self.agreed != Verdict::Unknown
+        self.health != self.agreed
+            && self.health != Verdict::Unknown
+            && self.agreed != Verdict::Unknown
     }
 }

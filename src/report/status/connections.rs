@@ -22,7 +22,8 @@ pub struct Connection {
     pub service: Option<String>,
     /// The client's address, from the PROXY header if there was one.
     pub client: SocketAddr,
-    /// The name of the backend; `None` while the client waits for one, or if a reload has removed it.
+    /// The name of the backend; `None` while the client waits for one, or if a reload has removed
+    /// it.
     pub backend: Option<String>,
     /// The backend's address; `None` while the client waits for one.
     pub backend_address: Option<SocketAddr>,
@@ -40,14 +41,20 @@ impl ConnectionList {
 
     /// The list as a table that is `width` characters wide at most.
     pub fn render(&self, width: usize) -> String {
-        let mut table = Table::new(["SERVICE", "CLIENT", "BACKEND", "ADDRESS", "AGE", "IN", "OUT"]);
+        let mut table = Table::new([
+            "SERVICE", "CLIENT", "BACKEND", "ADDRESS", "AGE", "IN", "OUT",
+        ]);
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         for connection in &self.connections {
             table.row([
                 or_dash(connection.service.clone()),
                 connection.client.to_string(),
                 or_dash(connection.backend.clone()),
-                or_dash(connection.backend_address.map(|address| address.to_string())),
+                or_dash(
+                    connection
+                        .backend_address
+                        .map(|address| address.to_string()),
+                ),
                 duration_text(connection.age_ms / 1000),
                 bytes_text(connection.bytes_in),
                 bytes_text(connection.bytes_out),

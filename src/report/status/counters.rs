@@ -1,5 +1,5 @@
-//! Counters that a status is completed with for each request: of the proxy, added up over its workers, and of the
-//! daemon itself. All of them count since the daemon's start.
+//! Counters that a status is completed with for each request: of the proxy, added up over its
+//! workers, and of the daemon itself. All of them count since the daemon's start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +70,9 @@ impl BackendTraffic {
 
     /// The mean time to the backend's first byte. `None` before its first reply.
     pub fn mean_reply_time(&self) -> Option<Duration> {
-        self.reply_microseconds.checked_div(self.replies).map(Duration::from_micros)
+        self.reply_microseconds
+            .checked_div(self.replies)
+            .map(Duration::from_micros)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,7 +83,8 @@ impl BackendTraffic {
 /// A histogram.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Durations {
-    /// The buckets' upper bounds, ascending. Durations beyond the last one have a bucket of their own.
+    /// The buckets' upper bounds, ascending. Durations beyond the last one have a bucket of their
+    /// own.
     pub bounds: &'static [Duration],
     /// Observations in each bucket, not cumulative.
     pub buckets: Vec<u64>,

@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use super::text::{Table, clean};
 use super::{Candidate, Explanation, Member, Vip};
 
-/// For each node its role, its priority and the reason. `members` that aren't configured for the VIP come last.
+/// For each node its role, its priority and the reason. `members` that aren't configured for the
+/// VIP come last.
 pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     let mut table = Table::new(["NODE", "ROLE", "PRIORITY", "REASON"]);
     for candidate in &vip.candidates {
@@ -15,13 +16,30 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
             (false, true) => "candidate",
             (false, false) => "no candidate",
         };
-        let reason = candidate.explanation.as_ref().map_or("", |explanation| &explanation.reason);
-        table.row([candidate.node.clone(), role.to_owned(), priority(candidate), reason.to_owned()]);
+        let reason = candidate
+            .explanation
+            .as_ref()
+            .map_or("", |explanation| &explanation.reason);
+        table.row([
+            candidate.node.clone(),
+            role.to_owned(),
+            priority(candidate),
+            reason.to_owned(),
+        ]);
     }
     let is_configured = |member: &Member| vip.candidates.iter().any(|one| one.node == member.name);
     for member in members.iter().filter(|member| !is_configured(member)) {
-        let reason = format!("it is {}, and its configuration has no `{}`", member.state.as_str(), vip.name);
-        table.row([member.name.clone(), "no candidate".to_owned(), "-".to_owned(), reason]);
+        let reason = format!(
+            "it is {}, and its configuration has no `{}`",
+            member.state.as_str(),
+            vip.name
+        );
+        table.row([
+            member.name.clone(),
+            "no candidate".to_owned(),
+            "-".to_owned(),
+            reason,
+        ]);
     }
     let mut text = String::new();
     table.write(&mut text, width);
@@ -34,7 +52,14 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
 /// The effective priority and what it consists of.
 fn priority(candidate: &Candidate) -> String {
     let mut text = candidate.effective_priority.to_string();
-    let Some(Explanation { base_priority, contributions, .. }) = &candidate.explanation else { return text };
+    let Some(Explanation {
+        base_priority,
+        contributions,
+        ..
+    }) = &candidate.explanation
+    else {
+        return text;
+    };
     if contributions.is_empty() {
         return text;
     }
@@ -42,7 +67,8 @@ fn priority(candidate: &Candidate) -> String {
     for contribution in contributions {
         let sign = if contribution.points < 0 { '-' } else { '+' };
         let points = contribution.points.unsigned_abs();
-        write!(text, " {sign} {points} ({})", clean(&contribution.name)).expect("a String takes all");
+        write!(text, " {sign} {points} ({})", clean(&contribution.name))
+            .expect("a String takes all");
     }
     text
 }
@@ -57,7 +83,10 @@ mod tests {
     fn each_node_has_a_line_with_role_priority_and_reason() {
         let mut status = pair();
         let explanation = |points, reason: &str| {
-            let contributions = vec![Contribution { name: "myweb".to_owned(), points }];
+            let contributions = vec![Contribution {
+                name: "myweb".to_owned(),
+                points,
+            }];
             Some(Explanation {
                 base_priority: 101,
                 contributions,

@@ -7,9 +7,10 @@
 //!                       └─> /metrics
 //! ```
 //!
-//! The admin server builds a [`Status`] for each request, from a copy of the driver's state and from the
-//! counters. Fields marked `#[serde(skip)]` are for the metrics and the health endpoints
-//! only. Readers of the JSON ignore fields that they do not know, so that nodes of different versions work together.
+//! The admin server builds a [`Status`] for each request, from a copy of the driver's state and
+//! from the counters. Fields marked `#[serde(skip)]` are for the metrics and the health endpoints
+//! only. Readers of the JSON ignore fields that they do not know, so that nodes of different
+//! versions work together.
 
 mod backend;
 mod connections;
@@ -55,7 +56,8 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The VIPs, in the configuration's order.
     pub vips: Vec<Vip>,
-    /// The services, in the configuration's order; those that are not enabled come last and have no backends.
+    /// The services, in the configuration's order; those that are not enabled come last and have no
+    /// backends.
     pub services: Vec<Service>,
     /// The commands of `[[check]]` on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -117,7 +119,8 @@ pub struct Forwarding {
     pub missing: Option<String>,
     /// Open connections of other nodes that this one would continue.
     pub copies: u64,
-    /// Changes of connections that another node has not confirmed. If this node died now, these connections would end.
+    /// Changes of connections that another node has not confirmed. If this node died now, these
+    /// connections would end.
     pub unconfirmed: u64,
     /// The time from sending a change of a connection until the slowest node confirms it.
     pub delay_microseconds: u64,
@@ -156,7 +159,8 @@ pub struct Member {
     /// The state that operators have set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<AdminState>,
-    /// The ids of the secrets that it accepts; empty while unknown. It seals its own messages with the first one.
+    /// The ids of the secrets that it accepts; empty while unknown. It seals its own messages with
+    /// the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_ids: Vec<u32>,
     /// When this node last received a message from it; `None` for this node itself.
@@ -217,19 +221,23 @@ pub struct Vip {
     /// Grants of the VIP; absent without `quorum = "majority"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants: Option<Grants>,
-    /// Members to which this node does not hand the VIP back yet (failback damping), with the seconds left.
+    /// Members to which this node does not hand the VIP back yet (failback damping), with the
+    /// seconds left.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub damped: BTreeMap<String, u64>,
     /// The trace of the latest failover; absent until the holder has published it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
-    /// Open connections that continue on this node although another one holds the VIP; absent if it isn't draining here.
+    /// Open connections that continue on this node although another one holds the VIP; absent if it
+    /// isn't draining here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u64>,
-    /// With `active = "all"`: the nodes that get new connections, by name, each with its share in percent.
+    /// With `active = "all"`: the nodes that get new connections, by name, each with its share in
+    /// percent.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, u8>,
-    /// The nodes that check its path, by name, each with whether it reaches the services through the VIP.
+    /// The nodes that check its path, by name, each with whether it reaches the services through
+    /// the VIP.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub path_checks: BTreeMap<String, Verdict>,
     /// The results of this node's path checks, by the name of the service.
@@ -248,21 +256,32 @@ pub struct Vip {
 impl Vip {
     /// The shares, such as `ha1 50 %, ha2 50 %`. `None` unless all nodes serve the VIP.
     pub fn shares_text(&self) -> Option<String> {
-        let shares = self.shares.iter().map(|(node, percent)| format!("{node} {percent} %"));
+        let shares = self
+            .shares
+            .iter()
+            .map(|(node, percent)| format!("{node} {percent} %"));
         Some(shares.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
     }
 
     /// The part of the new connections that a node gets, 0 to 1.
     pub fn share_of(&self, node: &str) -> f64 {
-        let has_share =
-            self.shares.contains_key(node) || self.shares.is_empty() && self.holder.as_deref() == Some(node);
+        let has_share = self.shares.contains_key(node)
+            || self.shares.is_empty() && self.holder.as_deref() == Some(node);
         f64::from(u8::from(has_share)) / self.shares.len().max(1) as f64
     }
 
-    /// The results of the path checks, such as `succeeds from ha2, fails from ha3`. `None` without a result.
+    /// The results of the path checks, such as `succeeds from ha2, fails from ha3`. `None` without
+    /// a result.
     pub fn path_text(&self) -> Option<String> {
         let results = self.path_checks.iter().map(|(node, verdict)| {
-            format!("{} from {node}", if *verdict == Verdict::Up { "succeeds" } else { "fails" })
+            format!(
+                "{} from {node}",
+                if *verdict == Verdict::Up {
+                    "succeeds"
+                } else {
+                    "fails"
+                }
+            )
         });
         Some(list("", results, ", ")).filter(|text| !text.is_empty())
     }
@@ -283,7 +302,8 @@ pub struct Grants {
 pub enum Fence {
     /// The kernel blocks the VIP within tenths of a second.
     On,
-    /// The kernel does not block the VIP. The address disappears when its lifetime ends, after a few seconds.
+    /// The kernel does not block the VIP. The address disappears when its lifetime ends, after a
+    /// few seconds.
     #[default]
     Off,
 }
@@ -307,7 +327,8 @@ pub struct Candidate {
 pub struct Explanation {
     /// The node's configured priority.
     pub base_priority: u8,
-    /// What the tracked services and checks add to its priority now. Those that add nothing are left out.
+    /// What the tracked services and checks add to its priority now. Those that add nothing are
+    /// left out.
     pub contributions: Vec<Contribution>,
     /// Why it holds the VIP or doesn't.
     pub reason: String,
@@ -349,7 +370,8 @@ pub struct Service {
     pub enabled: bool,
     /// Clients' connections that are open on this node.
     pub connections_active: u64,
-    /// Clients' connections that this node has accepted since its start; absent while the proxy has no counters for it.
+    /// Clients' connections that this node has accepted since its start; absent while the proxy has
+    /// no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Clients' connections that are open on the other nodes. This number is about two seconds old.
@@ -363,7 +385,8 @@ pub struct Service {
     /// Whether this node can serve it: it listens, and a backend is usable.
     #[serde(skip)]
     pub up: bool,
-    /// Whether the proxy relays its TCP connections. Only then are their replies and endings counted.
+    /// Whether the proxy relays its TCP connections. Only then are their replies and endings
+    /// counted.
     #[serde(skip)]
     pub is_relayed: bool,
     /// How many connections it may have open, if it has a limit of its own.
@@ -377,11 +400,15 @@ pub struct Service {
 impl Service {
     /// Clients' connections that are open on all nodes.
     pub fn cluster_connections(&self) -> u64 {
-        self.connections_active.saturating_add(self.connections_elsewhere)
+        self.connections_active
+            .saturating_add(self.connections_elsewhere)
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
@@ -390,7 +417,8 @@ fn enabled() -> bool {
     true
 }
 
-/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older than this.
+/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older
+/// than this.
 const MAX_AGE: Duration = Duration::from_millis(1800);
 
 impl Status {
@@ -406,18 +434,21 @@ impl Status {
 
     /// If the control loop of this node hangs, a sentence that says for how long.
     pub fn control_loop_hang(&self) -> Option<String> {
-        self.problem(ProblemKind::ControlLoopHangs).map(|problem| problem.message.clone())
+        self.problem(ProblemKind::ControlLoopHangs)
+            .map(|problem| problem.message.clone())
     }
 
     fn problem(&self, kind: ProblemKind) -> Option<&ProblemText> {
         self.problems.iter().find(|problem| problem.kind == kind)
     }
 
-    /// Sets the time since the control loop copied its state. If that is too long, the control loop hangs.
+    /// Sets the time since the control loop copied its state. If that is too long, the control loop
+    /// hangs.
     pub fn set_age(&mut self, age: Duration) {
         self.age_ms = age.as_millis() as u64;
         if age > MAX_AGE {
-            self.problems.insert(0, Problem::ControlLoopHangs { age }.describe(&self.node));
+            self.problems
+                .insert(0, Problem::ControlLoopHangs { age }.describe(&self.node));
         }
     }
 
@@ -450,7 +481,10 @@ pub(crate) mod tests {
 
     /// Sets the problems of a status.
     pub(crate) fn report<'a>(status: &mut Status, problems: impl IntoIterator<Item = Problem<'a>>) {
-        status.problems = problems.into_iter().map(|problem| problem.describe(&status.node)).collect();
+        status.problems = problems
+            .into_iter()
+            .map(|problem| problem.describe(&status.node))
+            .collect();
     }
 
     /// Two healthy nodes.

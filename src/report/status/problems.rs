@@ -1,8 +1,9 @@
 //! The problems of a cluster: what is wrong, where, why, and what to do about it.
 //!
-//! The part of the node that sees a problem returns a [`Problem`] for as long as it lasts. The daemon reports it after the time
-//! in the table, so that a planned move or a start is no problem. A text must not contain values that change all the time:
-//! nodes send each other the kinds that only one node can see.
+//! The part of the node that sees a problem returns a [`Problem`] for as long as it lasts. The
+//! daemon reports it after the time in the table, so that a planned move or a start is no problem.
+//! A text must not contain values that change all the time: nodes send each other the kinds that
+//! only one node can see.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +25,8 @@ const RESTRICTIONS: &str = "commands run without privileges, and with the restri
 pub struct ProblemText {
     /// What kind of problem it is.
     pub kind: ProblemKind,
-    /// The name of the node, VIP, service, backend (`service/backend`) or check that has the problem.
+    /// The name of the node, VIP, service, backend (`service/backend`) or check that has the
+    /// problem.
     pub subject: String,
     /// What is wrong, where and why. Names are in backquotes.
     pub message: String,
@@ -50,18 +52,49 @@ pub enum InterfaceFault {
 
 /// What the path checks have found. A `reason` says how the attempts to connect to `address` end.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
+#[allow(
+    missing_docs,
+    reason = "the description of a variant covers its obvious fields"
+)]
 pub enum PathFault<'a> {
     /// This node doesn't reach a service through a VIP that another node holds or serves.
-    Vip { service: &'a str, address: SocketAddr, vip: &'a str, member: &'a str, reason: &'a str },
+    Vip {
+        service: &'a str,
+        address: SocketAddr,
+        vip: &'a str,
+        member: &'a str,
+        reason: &'a str,
+    },
     /// This node doesn't reach a service on another one through the tunnel of a VIP with a route.
-    Tunnel { service: &'a str, address: SocketAddr, vip: &'a str, member: &'a str, reason: &'a str },
-    /// This node doesn't reach a service through the router, which should have routes to a VIP that all serve.
-    Router { service: &'a str, address: SocketAddr, vip: &'a str, reason: &'a str },
+    Tunnel {
+        service: &'a str,
+        address: SocketAddr,
+        vip: &'a str,
+        member: &'a str,
+        reason: &'a str,
+    },
+    /// This node doesn't reach a service through the router, which should have routes to a VIP that
+    /// all serve.
+    Router {
+        service: &'a str,
+        address: SocketAddr,
+        vip: &'a str,
+        reason: &'a str,
+    },
     /// This node doesn't reach a service at the address of another one.
-    Node { service: &'a str, address: SocketAddr, member: &'a str, reason: &'a str },
+    Node {
+        service: &'a str,
+        address: SocketAddr,
+        member: &'a str,
+        reason: &'a str,
+    },
     /// This holder doesn't reach a backend from the address of a VIP.
-    Backend { service: &'a str, address: SocketAddr, source: IpAddr, reason: &'a str },
+    Backend {
+        service: &'a str,
+        address: SocketAddr,
+        source: IpAddr,
+        reason: &'a str,
+    },
     /// This node has handed a VIP over, and no check has succeeded since.
     Unresolved { vip: &'a str },
     /// The packets that the holder of a VIP passes on don't arrive on this node.
@@ -72,8 +105,12 @@ pub enum PathFault<'a> {
     Gateway { vip: &'a str },
     /// This node has no BGP session, and another candidate for a VIP has one.
     BgpSession { vip: &'a str },
-    /// A check from or to this node fails, and these chains of its firewall drop packets. `ports` are those of the checked services.
-    Firewall { chains: &'a [String], ports: &'a BTreeSet<String> },
+    /// A check from or to this node fails, and these chains of its firewall drop packets. `ports`
+    /// are those of the checked services.
+    Firewall {
+        chains: &'a [String],
+        ports: &'a BTreeSet<String>,
+    },
 }
 
 /// How much a problem matters.
@@ -269,25 +306,39 @@ impl Problem<'_> {
         match self {
             Self::ControlLoopHangs { age } => text(
                 node,
-                format!("the control loop of `{node}` has not run for {:.0} s", age.as_secs_f64()),
+                format!(
+                    "the control loop of `{node}` has not run for {:.0} s",
+                    age.as_secs_f64()
+                ),
                 "the log may show the cause; a restart of the daemon helps at once",
             ),
             Self::NodeStarting {} => {
-                let message =
-                    format!("`{node}` has just started, and does not know the state of the cluster yet");
+                let message = format!(
+                    "`{node}` has just started, and does not know the state of the cluster yet"
+                );
                 text(node, message, "ask again in a few seconds")
             }
             Self::NodeNotReady { unmet } => {
                 let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; see its log";
-                text(node, format!("`{node}` is not ready{}", list(": ", unmet, ", ")), hint)
+                text(
+                    node,
+                    format!("`{node}` is not ready{}", list(": ", unmet, ", ")),
+                    hint,
+                )
             }
             Self::VipWithoutHolder { vip } => {
                 let reasons = vip.candidates.iter().filter_map(|candidate| {
-                    Some(format!("`{}`: {}", candidate.node, candidate.explanation.as_ref()?.reason))
+                    Some(format!(
+                        "`{}`: {}",
+                        candidate.node,
+                        candidate.explanation.as_ref()?.reason
+                    ))
                 });
                 let message = format!("no node holds `{}`{}", vip.name, list("; ", reasons, "; "));
-                let mut explanations =
-                    vip.candidates.iter().filter_map(|candidate| candidate.explanation.as_ref());
+                let mut explanations = vip
+                    .candidates
+                    .iter()
+                    .filter_map(|candidate| candidate.explanation.as_ref());
                 let hint = if explanations.any(|explanation| explanation.is_address_answered) {
                     "find the machine that answers for the address, and stop it or remove the address there; it may be a holder \
                      whose messages do not arrive, or a copy of its virtual machine"
@@ -297,16 +348,28 @@ impl Problem<'_> {
                 text(&vip.name, message, hint)
             }
             Self::VipConflict { vip, holders } => {
-                let holders = list(": ", holders.iter().map(|holder| format!("`{holder}`")), ", ");
+                let holders = list(
+                    ": ",
+                    holders.iter().map(|holder| format!("`{holder}`")),
+                    ", ",
+                );
                 let hint = "make sure that the nodes reach each other on 7780/udp";
                 text(vip, format!("several nodes hold `{vip}`{holders}"), hint)
             }
             Self::VipUsedElsewhere { vip, mac } => {
                 let hint = "find this MAC address on the switch, and remove the VIP there; it may be an old host with keepalived, \
                             or a node whose messages do not arrive";
-                text(vip, format!("a machine outside the cluster uses the address of `{vip}`: {mac}"), hint)
+                text(
+                    vip,
+                    format!("a machine outside the cluster uses the address of `{vip}`: {mac}"),
+                    hint,
+                )
             }
-            Self::ClientsUnreachable { vip, interface, is_alone } => {
+            Self::ClientsUnreachable {
+                vip,
+                interface,
+                is_alone,
+            } => {
                 let reason = describe_silent_network(interface, is_alone);
                 let hint = "look at the switch port, the VLAN and the cable of this interface";
                 text(vip, format!("`{node}` can't hold `{vip}`: {reason}"), hint)
@@ -342,11 +405,15 @@ impl Problem<'_> {
                 let hint = "remove the address from the configuration of keepalived, netplan or systemd-networkd there";
                 text(
                     vip,
-                    format!("another program on `{node}` adds the address of `{vip}` again: {address}"),
+                    format!(
+                        "another program on `{node}` adds the address of `{vip}` again: {address}"
+                    ),
                     hint,
                 )
             }
-            Self::ServiceWithoutBackend { service: Service { name, backends, .. } } => {
+            Self::ServiceWithoutBackend {
+                service: Service { name, backends, .. },
+            } => {
                 let (mut reasons, mut hints) = (Vec::new(), Vec::new());
                 for backend in backends {
                     let (reason, hint) = reason_against_use(backend);
@@ -354,25 +421,47 @@ impl Problem<'_> {
                     hints.extend((!hints.contains(&hint)).then_some(hint));
                 }
                 if backends.is_empty() {
-                    (reasons, hints) = (vec!["it has none".to_owned()], vec!["add a `[[service.backend]]`"]);
+                    (reasons, hints) = (
+                        vec!["it has none".to_owned()],
+                        vec!["add a `[[service.backend]]`"],
+                    );
                 }
                 // One usable backend is enough, and gossip has little room.
                 hints.truncate(2);
                 text(
                     name,
-                    format!("no backend of `{name}` is usable{}", list(": ", reasons, ", ")),
+                    format!(
+                        "no backend of `{name}` is usable{}",
+                        list(": ", reasons, ", ")
+                    ),
                     &hints.join("; "),
                 )
             }
-            Self::NoMajority { cluster, majority: Majority { present, expected_nodes, needed } } => {
-                let numbers = format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
-                text(cluster, format!("no majority: {numbers} to hold a VIP"), "start the missing nodes")
+            Self::NoMajority {
+                cluster,
+                majority:
+                    Majority {
+                        present,
+                        expected_nodes,
+                        needed,
+                    },
+            } => {
+                let numbers =
+                    format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
+                text(
+                    cluster,
+                    format!("no majority: {numbers} to hold a VIP"),
+                    "start the missing nodes",
+                )
             }
             Self::NameTaken { peer } => {
-                let hint = "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
+                let hint =
+                    "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
                 text(
                     node,
-                    format!("{peer} has the same name as `{node}`: they refuse each other's messages"),
+                    format!(
+                        "{peer} has the same name as `{node}`: they refuse each other's messages"
+                    ),
                     hint,
                 )
             }
@@ -382,16 +471,22 @@ impl Problem<'_> {
                         "its `cluster.name` differs",
                         "use the same name in the files of both nodes, or remove the other cluster's node from `seeds`",
                     ),
-                    Reject::Version => {
-                        ("its version of chinthe is incompatible", "install the same version on both nodes")
-                    }
-                    // Secrets are told apart by a single byte. If that is the same, the message seems forged.
+                    Reject::Version => (
+                        "its version of chinthe is incompatible",
+                        "install the same version on both nodes",
+                    ),
+                    // Secrets are told apart by a single byte. If that is the same, the message
+                    // seems forged.
                     _ => (
                         "it has another secret",
                         "copy the cluster's secret file to the node that has another one, and restart that node",
                     ),
                 };
-                text(&peer.name, format!("`{node}` refuses the messages of {peer}: {reason}"), hint)
+                text(
+                    &peer.name,
+                    format!("`{node}` refuses the messages of {peer}: {reason}"),
+                    hint,
+                )
             }
             Self::MemberLost { member } => text(
                 member,
@@ -401,28 +496,58 @@ impl Problem<'_> {
             Self::MemberMissing { peer } => {
                 let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
                             way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";
-                text(&peer.name, format!("{peer} is missing: nothing arrives from it"), hint)
+                text(
+                    &peer.name,
+                    format!("{peer} is missing: nothing arrives from it"),
+                    hint,
+                )
             }
             Self::OneWayTraffic { member } => {
                 let message = format!(
                     "`{member}` receives nothing from `{node}`, although `{node}` receives its messages"
                 );
-                text(member, message, "allow 7780/udp between the nodes in both directions")
+                text(
+                    member,
+                    message,
+                    "allow 7780/udp between the nodes in both directions",
+                )
             }
-            Self::InterfaceUnusable { vip, interface, fault } => {
-                let what = if fault == InterfaceFault::Partial { "all of " } else { "" };
+            Self::InterfaceUnusable {
+                vip,
+                interface,
+                fault,
+            } => {
+                let what = if fault == InterfaceFault::Partial {
+                    "all of "
+                } else {
+                    ""
+                };
                 let (reason, hint) = describe_interface(interface, fault);
-                text(vip, format!("`{node}` can't hold {what}`{vip}`: {reason}"), &hint)
+                text(
+                    vip,
+                    format!("`{node}` can't hold {what}`{vip}`: {reason}"),
+                    &hint,
+                )
             }
-            Self::ListenerMissing { service, reason, hint } => {
-                text(service, format!("`{node}` can't serve `{service}`: {reason}"), hint)
-            }
-            Self::ForwardingMissing { reason, hint } => {
-                text(node, format!("the kernel of `{node}` does not forward connections: {reason}"), hint)
-            }
-            Self::KernelRefuses { reason, hint } => {
-                text(node, format!("the kernel of `{node}` refuses {reason}"), hint)
-            }
+            Self::ListenerMissing {
+                service,
+                reason,
+                hint,
+            } => text(
+                service,
+                format!("`{node}` can't serve `{service}`: {reason}"),
+                hint,
+            ),
+            Self::ForwardingMissing { reason, hint } => text(
+                node,
+                format!("the kernel of `{node}` does not forward connections: {reason}"),
+                hint,
+            ),
+            Self::KernelRefuses { reason, hint } => text(
+                node,
+                format!("the kernel of `{node}` refuses {reason}"),
+                hint,
+            ),
             Self::ForwardingOverridden { address } => text(
                 node,
                 format!(
@@ -430,14 +555,22 @@ impl Problem<'_> {
                 ),
                 "find the rule with `nft list ruleset`, and give its chain a priority above -198",
             ),
-            Self::BackendOnNode { service, backend, address } => text(
+            Self::BackendOnNode {
+                service,
+                backend,
+                address,
+            } => text(
                 &format!("{service}/{backend}"),
                 format!(
                     "`{service}/{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
                 ),
                 "move the backend to another machine, or use `forward = \"proxy\"`",
             ),
-            Self::FewSourcePorts { service, backend, vip } => text(
+            Self::FewSourcePorts {
+                service,
+                backend,
+                vip,
+            } => text(
                 &format!("{service}/{backend}"),
                 format!(
                     "the source ports of {vip} for `{service}/{backend}` run out on `{node}`; new clients may get no answer"
@@ -446,7 +579,9 @@ impl Problem<'_> {
             ),
             Self::NodeLate {} => text(
                 node,
-                format!("`{node}` has lately got no CPU time for more than a quarter of `hang_timeout`"),
+                format!(
+                    "`{node}` has lately got no CPU time for more than a quarter of `hang_timeout`"
+                ),
                 "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
                  `chinthe_driver_lateness_seconds` has the times",
             ),
@@ -465,10 +600,15 @@ impl Problem<'_> {
                     hint,
                 )
             }
-            Self::ConnectionLimit { service, main_source, is_own_limit } => {
+            Self::ConnectionLimit {
+                service,
+                main_source,
+                is_own_limit,
+            } => {
                 let source = list(", most of them from ", main_source, "");
-                let message =
-                    format!("`{service}` has as many connections on `{node}` as it may have{source}");
+                let message = format!(
+                    "`{service}` has as many connections on `{node}` as it may have{source}"
+                );
                 let limit = if is_own_limit {
                     "the service's `max_connections`"
                 } else {
@@ -483,21 +623,37 @@ impl Problem<'_> {
                 let hint = format!(
                     "it runs again until it succeeds, at once after `chinthe reload`; {RESTRICTIONS}"
                 );
-                text(vip, format!("`notify` of `{vip}` has failed on `{node}`: {reason}"), &hint)
+                text(
+                    vip,
+                    format!("`notify` of `{vip}` has failed on `{node}`: {reason}"),
+                    &hint,
+                )
             }
-            Self::CheckFails { check: Check { name, reason, .. }, kind } => {
+            Self::CheckFails {
+                check: Check { name, reason, .. },
+                kind,
+            } => {
                 let hint = match kind {
-                    CheckKind::Command(_) => format!("try its command on that node; {RESTRICTIONS}"),
+                    CheckKind::Command(_) => {
+                        format!("try its command on that node; {RESTRICTIONS}")
+                    }
                     CheckKind::Server(_) => {
                         "look at the server that it checks, and try it from that node".to_owned()
                     }
                     CheckKind::Process(process) => format!("start `{process}` on that node"),
-                    CheckKind::Interface(interface) => describe_interface(interface, InterfaceFault::Down).1,
+                    CheckKind::Interface(interface) => {
+                        describe_interface(interface, InterfaceFault::Down).1
+                    }
                     CheckKind::File(_) => {
-                        "it succeeds while its file has the number 0; look at what writes the file".to_owned()
+                        "it succeeds while its file has the number 0; look at what writes the file"
+                            .to_owned()
                     }
                 };
-                text(name, format!("check `{name}` fails on `{node}`{}", list(": ", reason, "")), &hint)
+                text(
+                    name,
+                    format!("check `{name}` fails on `{node}`{}", list(": ", reason, "")),
+                    &hint,
+                )
             }
             Self::ConnectionsFail { service, backend } => text(
                 &format!("{service}/{backend}"),
@@ -510,21 +666,44 @@ impl Problem<'_> {
             ),
             Self::BackendUnavailable { service, backend } => {
                 let subject = format!("{service}/{}", backend.name);
-                let message = format!("`{subject}` has another role{}", list(": ", &backend.reason, ""));
-                text(&subject, message, "it gets clients when it passes the check")
+                let message = format!(
+                    "`{subject}` has another role{}",
+                    list(": ", &backend.reason, "")
+                );
+                text(
+                    &subject,
+                    message,
+                    "it gets clients when it passes the check",
+                )
             }
-            Self::BackendDown { service, backend, has_command } => {
+            Self::BackendDown {
+                service,
+                backend,
+                has_command,
+            } => {
                 let subject = format!("{service}/{}", backend.name);
                 // The others' views show whether only this node has the problem.
                 let is_reached = backend.views.values().any(|view| *view == Verdict::Up);
-                let location = if is_reached { format!(" for `{node}`") } else { String::new() };
+                let location = if is_reached {
+                    format!(" for `{node}`")
+                } else {
+                    String::new()
+                };
                 let (reason, hint) = describe_backend(backend, has_command, is_reached);
                 let reason = list(": ", reason, "");
-                text(&subject, format!("`{subject}` ({}) is down{location}{reason}", backend.address), &hint)
+                text(
+                    &subject,
+                    format!(
+                        "`{subject}` ({}) is down{location}{reason}",
+                        backend.address
+                    ),
+                    &hint,
+                )
             }
             Self::ReloadRefused { error } => {
-                let message =
-                    format!("`{node}` has refused its new configuration and uses the old one: {error}");
+                let message = format!(
+                    "`{node}` has refused its new configuration and uses the old one: {error}"
+                );
                 text(
                     node,
                     message,
@@ -533,18 +712,30 @@ impl Problem<'_> {
             }
             Self::ConfigurationDiffers { member } => {
                 let hint = "copy the same file to all nodes, then `chinthe reload --cluster`";
-                text(member, format!("the configuration of `{member}` differs from that of `{node}`"), hint)
+                text(
+                    member,
+                    format!("the configuration of `{member}` differs from that of `{node}`"),
+                    hint,
+                )
             }
             Self::ClocksDiffer { member, difference } => {
                 let (first, second) = (member.min(node), member.max(node));
                 let difference = duration_text(difference.as_secs_f64().round() as u64);
-                let hint =
-                    "set up time synchronisation on both, for example chrony; `timedatectl` shows its state";
-                text(member, format!("the clocks of `{first}` and `{second}` differ by {difference}"), hint)
+                let hint = "set up time synchronisation on both, for example chrony; `timedatectl` shows its state";
+                text(
+                    member,
+                    format!("the clocks of `{first}` and `{second}` differ by {difference}"),
+                    hint,
+                )
             }
-            Self::AddressDiffers { member, address, configured } => {
-                let message =
-                    format!("`{member}` has the address {address}, but `[cluster.nodes]` says {configured}");
+            Self::AddressDiffers {
+                member,
+                address,
+                configured,
+            } => {
+                let message = format!(
+                    "`{member}` has the address {address}, but `[cluster.nodes]` says {configured}"
+                );
                 text(
                     member,
                     message,
@@ -557,19 +748,33 @@ impl Problem<'_> {
                 "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
             ),
             Self::SubnetUnknown { vip, interface } => {
-                let cause = format!("`{interface}` of `{node}` has no address in the subnet of `{vip}`");
+                let cause =
+                    format!("`{interface}` of `{node}` has no address in the subnet of `{vip}`");
                 let hint = "write the VIP with its prefix length, such as 192.168.56.69/24";
-                text(vip, format!("{cause}: hosts of this subnet get no answer"), hint)
+                text(
+                    vip,
+                    format!("{cause}: hosts of this subnet get no answer"),
+                    hint,
+                )
             }
             Self::SecretChanges { used, others } => {
                 let others = list("", others.iter().map(|id| format!("{id:08x}")), ", ");
                 let hint = "this ends when `chinthe secret rotate` has finished on all nodes";
-                text(node, format!("`{node}` uses the secret {used:08x}, and also accepts {others}"), hint)
+                text(
+                    node,
+                    format!("`{node}` uses the secret {used:08x}, and also accepts {others}"),
+                    hint,
+                )
             }
             Self::HandBackDelayed { vip, member } => {
-                let message =
-                    format!("`{vip}` does not return to `{member}` yet: `{member}` has lost it repeatedly");
-                text(vip, message, &format!("`chinthe move {vip} {member}` moves it at once"))
+                let message = format!(
+                    "`{vip}` does not return to `{member}` yet: `{member}` has lost it repeatedly"
+                );
+                text(
+                    vip,
+                    message,
+                    &format!("`chinthe move {vip} {member}` moves it at once"),
+                )
             }
         }
     }
@@ -578,19 +783,38 @@ impl Problem<'_> {
 /// The subject, the message and the hint of a fault that `node` sees.
 fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &'static str) {
     match fault {
-        PathFault::Vip { service, address, vip, member, reason } => (
+        PathFault::Vip {
             service,
-            format!("`{node}` can't reach `{service}` through `{vip}` ({address}) on `{member}`: {reason}"),
+            address,
+            vip,
+            member,
+            reason,
+        } => (
+            service,
+            format!(
+                "`{node}` can't reach `{service}` through `{vip}` ({address}) on `{member}`: {reason}"
+            ),
             "look at that node's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
         ),
-        PathFault::Tunnel { service, address, vip, member, reason } => (
+        PathFault::Tunnel {
+            service,
+            address,
+            vip,
+            member,
+            reason,
+        } => (
             service,
             format!(
                 "`{node}` can't reach `{service}` through the tunnel of `{vip}` ({address}) on `{member}`: {reason}"
             ),
             "open connections need it: that node's firewall has to admit clients on `chinthe0`, without a strict check of the reverse path",
         ),
-        PathFault::Router { service, address, vip, reason } => (
+        PathFault::Router {
+            service,
+            address,
+            vip,
+            reason,
+        } => (
             service,
             format!(
                 "`{node}` can't reach `{service}` through `{vip}` ({address}) by way of its router: {reason}"
@@ -616,14 +840,26 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
             format!("`{node}` has no BGP session, so it can't announce `{vip}`"),
             "look at BIRD or FRR on that node, and at the router; meanwhile the others serve the clients",
         ),
-        PathFault::Node { service, address, member, reason } => (
+        PathFault::Node {
+            service,
+            address,
+            member,
+            reason,
+        } => (
             service,
             format!("`{node}` can't reach `{service}` on `{member}` ({address}): {reason}"),
             "open the port in that node's firewall before a failover; if it admits clients but not nodes, set `path_check = false` for the service",
         ),
-        PathFault::Backend { service, address, source, reason } => (
+        PathFault::Backend {
             service,
-            format!("`{node}` can't reach the backend {address} of `{service}` from {source}: {reason}"),
+            address,
+            source,
+            reason,
+        } => (
+            service,
+            format!(
+                "`{node}` can't reach the backend {address} of `{service}` from {source}: {reason}"
+            ),
             "with `forward = \"kernel\"` a backend sees the VIP as its client: it needs a route to that address, and its firewall has to admit it",
         ),
         PathFault::Unresolved { vip } => (
@@ -654,8 +890,13 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
 }
 
 /// Why a backend is down, and what to do. `is_reached`: the backend is up for another node.
-fn describe_backend(backend: &Backend, has_command: bool, is_reached: bool) -> (Option<&str>, String) {
-    let command_hint = format!("look at the backend, and try the command of its check; {RESTRICTIONS}");
+fn describe_backend(
+    backend: &Backend,
+    has_command: bool,
+    is_reached: bool,
+) -> (Option<&str>, String) {
+    let command_hint =
+        format!("look at the backend, and try the command of its check; {RESTRICTIONS}");
     let connect_hint = |hint| {
         if is_reached {
             "other nodes reach it: look at this node's routes, and at the firewalls on the way"
@@ -664,22 +905,35 @@ fn describe_backend(backend: &Backend, has_command: bool, is_reached: bool) -> (
         }
     };
     let (reason, hint) = match backend.reason.as_deref() {
-        Some("resolve") => ("its name has no address", "look at the name and the name server"),
-        Some(reason) if has_command => (reason, command_hint.as_str()),
-        Some("refused") => {
-            ("it refuses connections", connect_hint("start the program that should listen there"))
-        }
-        Some("timeout") => ("it does not answer", connect_hint("look at the host, its load, and firewalls")),
-        Some("unreachable") => {
-            ("there is no way to it", connect_hint("look at the host, the routes, and firewalls"))
-        }
-        Some(reason) if reason.starts_with("HTTP status") || reason.starts_with("unexpected answer") => (
-            reason,
-            "look at the backend's log; if the answer is right, correct the `check`, or set its `tests_role` for replicas",
+        Some("resolve") => (
+            "its name has no address",
+            "look at the name and the name server",
         ),
-        Some(reason) if reason.starts_with("no TLS") => {
-            (reason, "look at the backend's TLS settings, and at `port` and `server_name` of the `check`")
+        Some(reason) if has_command => (reason, command_hint.as_str()),
+        Some("refused") => (
+            "it refuses connections",
+            connect_hint("start the program that should listen there"),
+        ),
+        Some("timeout") => (
+            "it does not answer",
+            connect_hint("look at the host, its load, and firewalls"),
+        ),
+        Some("unreachable") => (
+            "there is no way to it",
+            connect_hint("look at the host, the routes, and firewalls"),
+        ),
+        Some(reason)
+            if reason.starts_with("HTTP status") || reason.starts_with("unexpected answer") =>
+        {
+            (
+                reason,
+                "look at the backend's log; if the answer is right, correct the `check`, or set its `tests_role` for replicas",
+            )
         }
+        Some(reason) if reason.starts_with("no TLS") => (
+            reason,
+            "look at the backend's TLS settings, and at `port` and `server_name` of the `check`",
+        ),
         other => return (other, "look at the backend and its log".to_owned()),
     };
     (Some(reason), hint.to_owned())
@@ -691,21 +945,28 @@ fn reason_against_use(backend: &Backend) -> (String, &'static str) {
     let (reason, hint) = match (backend.admin, backend.health, &backend.reason) {
         (AdminState::Drain, ..) => ("is drained", END_OVERRIDE),
         (AdminState::Maint, ..) => ("is in maintenance", END_OVERRIDE),
-        (AdminState::Ready, Verdict::Down, _) => {
-            ("is down", "repair a backend that is down; its own problem has the reason")
-        }
-        (AdminState::Ready, Verdict::Unknown, _) => {
-            ("has not been checked yet", "wait for the first health check")
-        }
-        (AdminState::Ready, Verdict::Up, _) if backend.weight == 0 => {
-            ("has the weight 0", "raise the weight in the configuration, or with `chinthe weight`")
-        }
+        (AdminState::Ready, Verdict::Down, _) => (
+            "is down",
+            "repair a backend that is down; its own problem has the reason",
+        ),
+        (AdminState::Ready, Verdict::Unknown, _) => (
+            "has not been checked yet",
+            "wait for the first health check",
+        ),
+        (AdminState::Ready, Verdict::Up, _) if backend.weight == 0 => (
+            "has the weight 0",
+            "raise the weight in the configuration, or with `chinthe weight`",
+        ),
         (AdminState::Ready, Verdict::Up, Some(drained)) => {
-            return (format!("is {drained}"), "the backend asks for this drain; end it there");
+            return (
+                format!("is {drained}"),
+                "the backend asks for this drain; end it there",
+            );
         }
-        (AdminState::Ready, Verdict::Up, None) if backend.has_failed_check => {
-            ("has failed its last health check", "look at the backend, and at the firewalls on the way to it")
-        }
+        (AdminState::Ready, Verdict::Up, None) if backend.has_failed_check => (
+            "has failed its last health check",
+            "look at the backend, and at the firewalls on the way to it",
+        ),
         (AdminState::Ready, Verdict::Up, None) if backend.was_full => (
             "has as many connections as its `max_connections` allows",
             "raise the backend's `max_connections`, or add a backend",
@@ -757,13 +1018,21 @@ fn describe_interface(interface: &str, fault: InterfaceFault) -> (String, String
 }
 
 /// `prefix` and the first entries, with `separator` between them. Empty if there are no entries.
-pub fn list(prefix: &str, entries: impl IntoIterator<Item = impl Into<String>>, separator: &str) -> String {
+pub fn list(
+    prefix: &str,
+    entries: impl IntoIterator<Item = impl Into<String>>,
+    separator: &str,
+) -> String {
     const MOST: usize = 5;
     let entries: Vec<String> = entries.into_iter().map(Into::into).collect();
     match entries.len() {
         0 => String::new(),
         1..=MOST => format!("{prefix}{}", entries.join(separator)),
-        count => format!("{prefix}{} and {} more", entries[..MOST].join(separator), count - MOST),
+        count => format!(
+            "{prefix}{} and {} more",
+            entries[..MOST].join(separator),
+            count - MOST
+        ),
     }
 }
 
@@ -776,17 +1045,27 @@ mod tests {
     #[test]
     fn a_clock_difference_is_rounded() {
         // The clocks are compared by a message that was on its way for 20 ms.
-        assert_eq!([3599, 125, 100_000].map(duration_text), ["60 min", "2 min", "28 h"]);
+        assert_eq!(
+            [3599, 125, 100_000].map(duration_text),
+            ["60 min", "2 min", "28 h"]
+        );
     }
 
     #[test]
     fn a_full_service_names_the_address_that_has_most_connections() {
         let message = |main_source| {
-            Problem::ConnectionLimit { service: "myweb", main_source, is_own_limit: true }
-                .describe("ha1")
-                .message
+            Problem::ConnectionLimit {
+                service: "myweb",
+                main_source,
+                is_own_limit: true,
+            }
+            .describe("ha1")
+            .message
         };
-        assert_eq!(message(None), "`myweb` has as many connections on `ha1` as it may have");
+        assert_eq!(
+            message(None),
+            "`myweb` has as many connections on `ha1` as it may have"
+        );
         assert_eq!(
             message(Some("192.0.2.7".into())),
             "`myweb` has as many connections on `ha1` as it may have, most of them from 192.0.2.7"
@@ -800,20 +1079,42 @@ mod tests {
         let service = &mut status.services[0];
         service.backends[0].was_full = true;
         assert!(hint(Problem::ServiceWithoutBackend { service }).contains("`max_connections`"));
-        (service.backends[0].health, service.backends[0].reason) = (Verdict::Down, Some("refused".into()));
+        (service.backends[0].health, service.backends[0].reason) =
+            (Verdict::Down, Some("refused".into()));
         assert!(hint(Problem::ServiceWithoutBackend { service }).starts_with("repair"));
         let backend = &mut service.backends[0];
         assert!(
-            hint(Problem::BackendDown { service: "myweb", backend, has_command: false }).contains("routes")
+            hint(Problem::BackendDown {
+                service: "myweb",
+                backend,
+                has_command: false
+            })
+            .contains("routes")
         );
         backend.views.clear();
         assert!(
-            hint(Problem::BackendDown { service: "myweb", backend, has_command: false }).starts_with("start")
+            hint(Problem::BackendDown {
+                service: "myweb",
+                backend,
+                has_command: false
+            })
+            .starts_with("start")
         );
-        let check = &Check { name: "proxy".into(), health: Verdict::Down, reason: None };
+        let check = &Check {
+            name: "proxy".into(),
+            health: Verdict::Down,
+            reason: None,
+        };
         let kind = &CheckKind::Process("nginx".into());
-        assert_eq!(hint(Problem::CheckFails { check, kind }), "start `nginx` on that node");
-        let limit = Problem::ConnectionLimit { service: "myweb", main_source: None, is_own_limit: false };
+        assert_eq!(
+            hint(Problem::CheckFails { check, kind }),
+            "start `nginx` on that node"
+        );
+        let limit = Problem::ConnectionLimit {
+            service: "myweb",
+            main_source: None,
+            is_own_limit: false,
+        };
         assert!(hint(limit).contains("`proxy.max_connections`"));
     }
 
@@ -824,12 +1125,23 @@ mod tests {
         report(
             &mut status,
             [
-                Problem::AddressDiffers { member: "ha2", address, configured },
-                Problem::SubnetUnknown { vip: "vi_1", interface: "eth1" },
+                Problem::AddressDiffers {
+                    member: "ha2",
+                    address,
+                    configured,
+                },
+                Problem::SubnetUnknown {
+                    vip: "vi_1",
+                    interface: "eth1",
+                },
             ],
         );
         assert_eq!(
-            status.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(),
+            status
+                .problems
+                .iter()
+                .map(|problem| &problem.message)
+                .collect::<Vec<_>>(),
             [
                 "`ha2` has the address 192.168.56.22, but `[cluster.nodes]` says 192.168.56.32",
                 "`eth1` of `ha1` has no address in the subnet of `vi_1`: hosts of this subnet get no answer",

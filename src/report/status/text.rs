@@ -6,29 +6,46 @@ use std::time::Duration;
 
 use super::{AdminState, Backend, Member, MemberState, Status, Verdict, VipState};
 
-/// The verdict, then problems and notes, then aligned tables that are `width` characters wide at most. With an `earlier`
-/// status and the time since then, the traffic is shown per second.
+/// The verdict, then problems and notes, then aligned tables that are `width` characters wide at
+/// most. With an `earlier` status and the time since then, the traffic is shown per second.
 pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usize) -> String {
     let mut text = clean(&status.verdict().1) + "\n";
     // Degradations first.
     for degrades in [true, false] {
-        for problem in status.problems.iter().filter(|problem| problem.kind.degrades() == degrades) {
+        for problem in status
+            .problems
+            .iter()
+            .filter(|problem| problem.kind.degrades() == degrades)
+        {
             let word = if degrades { "degraded" } else { "note" };
             writeln!(text, "{word}: {}", clean(&problem.message)).expect("a String takes all");
             writeln!(text, "  hint: {}", clean(&problem.hint)).expect("a String takes all");
         }
     }
     let ready = if status.ready { "ready" } else { "not ready" };
-    let (cluster, node, quorum) = (clean(&status.cluster), clean(&status.node), clean(&status.quorum));
-    writeln!(text, "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}")
-        .expect("a String takes all");
+    let (cluster, node, quorum) = (
+        clean(&status.cluster),
+        clean(&status.node),
+        clean(&status.quorum),
+    );
+    writeln!(
+        text,
+        "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}"
+    )
+    .expect("a String takes all");
     // The live view shows only what fits on the screen, so its rates come first.
     let (rates, totals) = match earlier {
         Some((earlier, elapsed)) => (Some(rates(status, earlier, elapsed)), None),
         None => (None, Some(totals(status))),
     };
-    let tables =
-        [vips(status), shares(status), members(status), services(status), checks(status), overrides(status)];
+    let tables = [
+        vips(status),
+        shares(status),
+        members(status),
+        services(status),
+        checks(status),
+        overrides(status),
+    ];
     for table in rates.into_iter().chain(tables).chain(totals) {
         if table.rows.len() > 1 {
             text.push('\n');
@@ -58,8 +75,12 @@ pub fn role(status: &Status) -> String {
         (VipState::Initialize, "can't hold"),
     ];
     let roles = roles.into_iter().filter_map(|(state, role)| {
-        let names: Vec<&str> =
-            status.vips.iter().filter(|vip| vip.state == state).map(|vip| vip.name.as_str()).collect();
+        let names: Vec<&str> = status
+            .vips
+            .iter()
+            .filter(|vip| vip.state == state)
+            .map(|vip| vip.name.as_str())
+            .collect();
         match names.len() {
             0 => None,
             1..=MAX_NAMES => Some(format!("{role} {}", names.join(", "))),
@@ -73,12 +94,24 @@ pub fn role(status: &Status) -> String {
     } else {
         roles.collect::<Vec<_>>().join(" and ")
     };
-    let admin = own.and_then(|own| own.admin).filter(|admin| *admin != AdminState::Ready);
-    let admin = admin.map(|admin| format!(" ({})", admin.as_str())).unwrap_or_default();
-    let problem = status.problems.iter().find(|problem| problem.kind.degrades());
-    let problem = problem.map(|problem| format!("; degraded: {}", problem.message)).unwrap_or_default();
+    let admin = own
+        .and_then(|own| own.admin)
+        .filter(|admin| *admin != AdminState::Ready);
+    let admin = admin
+        .map(|admin| format!(" ({})", admin.as_str()))
+        .unwrap_or_default();
+    let problem = status
+        .problems
+        .iter()
+        .find(|problem| problem.kind.degrades());
+    let problem = problem
+        .map(|problem| format!("; degraded: {}", problem.message))
+        .unwrap_or_default();
     // systemd ignores a report of more than 4096 bytes.
-    clean(&format!("{} {role}{admin}{problem}", status.node)).chars().take(500).collect()
+    clean(&format!("{} {role}{admin}{problem}", status.node))
+        .chars()
+        .take(500)
+        .collect()
 }
 
 fn members(status: &Status) -> Table {
@@ -99,7 +132,11 @@ fn members(status: &Status) -> Table {
 
 fn state(member: &Member) -> String {
     // JSON and metrics call this state `dead`, and a node can't tell which of the two is true.
-    let state = if member.state == MemberState::Dead { "unreachable or dead" } else { member.state.as_str() };
+    let state = if member.state == MemberState::Dead {
+        "unreachable or dead"
+    } else {
+        member.state.as_str()
+    };
     if member.witness {
         return format!("{state} (witness)");
     }
@@ -113,7 +150,11 @@ fn state(member: &Member) -> String {
 
 /// A silent member may still run on the other side of a split network, so people don't read "dead".
 pub(crate) fn state_text(state: MemberState) -> &'static str {
-    if state == MemberState::Dead { "unreachable" } else { state.as_str() }
+    if state == MemberState::Dead {
+        "unreachable"
+    } else {
+        state.as_str()
+    }
 }
 
 fn vips(status: &Status) -> Table {
@@ -133,7 +174,11 @@ fn vips(status: &Status) -> Table {
             .candidates
             .iter()
             .map(|candidate| {
-                let note = if candidate.eligible { "" } else { " (ineligible)" };
+                let note = if candidate.eligible {
+                    ""
+                } else {
+                    " (ineligible)"
+                };
                 format!("{} {}{note}", candidate.node, candidate.effective_priority)
             })
             .collect();
@@ -166,8 +211,9 @@ fn shares(status: &Status) -> Table {
 }
 
 fn services(status: &Status) -> Table {
-    let mut table =
-        Table::new(["SERVICE", "ADDRESS", "HEALTH", "AGREED", "ADMIN", "WEIGHT", "ACTIVE", "VIEWS"]);
+    let mut table = Table::new([
+        "SERVICE", "ADDRESS", "HEALTH", "AGREED", "ADMIN", "WEIGHT", "ACTIVE", "VIEWS",
+    ]);
     for service in &status.services {
         let mut cells = [const { String::new() }; 8];
         cells[0].clone_from(&service.name);
@@ -179,8 +225,11 @@ fn services(status: &Status) -> Table {
         cells[6] = service.cluster_connections().to_string();
         table.row(cells);
         for backend in &service.backends {
-            let views: Vec<String> =
-                backend.views.iter().map(|(node, view)| format!("{node} {}", view.as_str())).collect();
+            let views: Vec<String> = backend
+                .views
+                .iter()
+                .map(|(node, view)| format!("{node} {}", view.as_str()))
+                .collect();
             table.row([
                 format!("  {}", backend.name),
                 backend.address_text(),
@@ -203,17 +252,36 @@ fn services(status: &Status) -> Table {
     table
 }
 
-/// The backends that have had connections through this node, each with its name as `service/backend`.
+/// The backends that have had connections through this node, each with its name as
+/// `service/backend`.
 fn used_backends(status: &Status) -> impl Iterator<Item = (String, &Backend)> {
     status.services.iter().flat_map(|service| {
-        let used = service.backends.iter().filter(|backend| backend.connections_total > Some(0));
+        let used = service
+            .backends
+            .iter()
+            .filter(|backend| backend.connections_total > Some(0));
         used.map(|backend| (format!("{}/{}", service.name, backend.name), backend))
     })
 }
 
 fn totals(status: &Status) -> Table {
-    let mut table = Table::new(["THROUGH THIS NODE", "CONNECTIONS", "FAILED", "IN", "OUT", "FIRST BYTE"]);
-    for (name, Backend { connections_total, traffic, .. }) in used_backends(status) {
+    let mut table = Table::new([
+        "THROUGH THIS NODE",
+        "CONNECTIONS",
+        "FAILED",
+        "IN",
+        "OUT",
+        "FIRST BYTE",
+    ]);
+    for (
+        name,
+        Backend {
+            connections_total,
+            traffic,
+            ..
+        },
+    ) in used_backends(status)
+    {
         table.row([
             name,
             connections_total.unwrap_or(0).to_string(),
@@ -227,8 +295,15 @@ fn totals(status: &Status) -> Table {
 }
 
 fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
-    let mut table =
-        Table::new(["THROUGH THIS NODE", "OPEN", "NEW/S", "FAILED/S", "IN/S", "OUT/S", "FIRST BYTE"]);
+    let mut table = Table::new([
+        "THROUGH THIS NODE",
+        "OPEN",
+        "NEW/S",
+        "FAILED/S",
+        "IN/S",
+        "OUT/S",
+        "FIRST BYTE",
+    ]);
     let earlier: BTreeMap<String, &Backend> = used_backends(earlier).collect();
     for (name, backend) in used_backends(status) {
         // The counters of a restarted node begin again at 0.
@@ -237,11 +312,15 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
         };
         let rate = |count| increase(count) as f64 / elapsed.as_secs_f64();
         let replies = increase(|backend| backend.traffic.replies);
-        let reply_time = increase(|backend| backend.traffic.reply_microseconds).checked_div(replies);
+        let reply_time =
+            increase(|backend| backend.traffic.reply_microseconds).checked_div(replies);
         table.row([
             name.clone(),
             backend.connections_active.to_string(),
-            format!("{:.1}", rate(|backend| backend.connections_total.unwrap_or(0))),
+            format!(
+                "{:.1}",
+                rate(|backend| backend.connections_total.unwrap_or(0))
+            ),
             format!("{:.1}", rate(|backend| backend.traffic.failed())),
             bytes_text(rate(|backend| backend.traffic.bytes_in) as u64),
             bytes_text(rate(|backend| backend.traffic.bytes_out) as u64),
@@ -272,13 +351,19 @@ pub(crate) fn duration_text(seconds: u64) -> String {
 }
 
 pub(crate) fn reply_time_text(time: Option<Duration>) -> String {
-    time.map_or_else(|| "-".to_owned(), |time| format!("{:.1} ms", time.as_secs_f64() * 1000.0))
+    time.map_or_else(
+        || "-".to_owned(),
+        |time| format!("{:.1} ms", time.as_secs_f64() * 1000.0),
+    )
 }
 
 fn checks(status: &Status) -> Table {
     let mut table = Table::new(["CHECK", "HEALTH"]);
     for check in &status.checks {
-        table.row([check.name.clone(), health(check.health, check.reason.as_deref())]);
+        table.row([
+            check.name.clone(),
+            health(check.health, check.reason.as_deref()),
+        ]);
     }
     table
 }
@@ -286,19 +371,32 @@ fn checks(status: &Status) -> Table {
 fn overrides(status: &Status) -> Table {
     let mut table = Table::new(["OVERRIDE", "SETTING", "UNTIL", "SET ON"]);
     for entry in &status.overrides {
-        let until = entry.until.map_or_else(|| "no end".to_owned(), |until| format!("{until:.0}"));
-        table.row([entry.target.clone(), entry.setting.clone(), until, entry.by.clone()]);
+        let until = entry
+            .until
+            .map_or_else(|| "no end".to_owned(), |until| format!("{until:.0}"));
+        table.row([
+            entry.target.clone(),
+            entry.setting.clone(),
+            until,
+            entry.by.clone(),
+        ]);
     }
     table
 }
 
 fn health(health: Verdict, reason: Option<&str>) -> String {
-    let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let reason = reason
+        .map(|reason| format!(" ({reason})"))
+        .unwrap_or_default();
     format!("{}{reason}", health.as_str())
 }
 
 fn or_dash(value: &str) -> String {
-    if value.is_empty() { "-".to_owned() } else { value.to_owned() }
+    if value.is_empty() {
+        "-".to_owned()
+    } else {
+        value.to_owned()
+    }
 }
 
 /// Rows of cells. The first row has the column titles.
@@ -308,21 +406,29 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new<const N: usize>(titles: [&str; N]) -> Self {
-        Self { rows: vec![titles.map(str::to_owned).to_vec()] }
+        Self {
+            rows: vec![titles.map(str::to_owned).to_vec()],
+        }
     }
 
     pub(super) fn row<const N: usize>(&mut self, cells: [String; N]) {
         self.rows.push(cells.map(|cell| clean(&cell)).to_vec());
     }
 
-    /// Makes each column as wide as its widest cell, with two spaces between columns. The cells of columns beyond
-    /// `max_width` get their own lines below their row.
+    /// Makes each column as wide as its widest cell, with two spaces between columns. The cells of
+    /// columns beyond `max_width` get their own lines below their row.
     pub(super) fn write(&self, text: &mut String, max_width: usize) {
         let columns = self.rows[0].len();
-        let width =
-            |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .map(|row| row[column].chars().count())
+                .max()
+                .unwrap_or(0)
+        };
         let mut widths: Vec<usize> = (0..columns).map(width).collect();
-        while widths.len() > 1 && widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > max_width {
+        while widths.len() > 1 && widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > max_width
+        {
             widths.pop();
         }
         for (index, row) in self.rows.iter().enumerate() {
@@ -334,16 +440,20 @@ impl Table {
             text.push('\n');
             for (title, cell) in self.rows[0].iter().zip(row).skip(widths.len()) {
                 if index > 0 && !cell.is_empty() {
-                    writeln!(text, "    {}: {cell}", title.to_lowercase()).expect("a String takes all");
+                    writeln!(text, "    {}: {cell}", title.to_lowercase())
+                        .expect("a String takes all");
                 }
             }
         }
     }
 }
 
-/// Replaces control characters: names come from other machines and could contain a terminal's escape sequences.
+/// Replaces control characters: names come from other machines and could contain a terminal's
+/// escape sequences.
 pub(super) fn clean(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+    text.chars()
+        .map(|c| if c.is_control() { '?' } else { c })
+        .collect()
 }
 
 #[cfg(test)]
@@ -360,20 +470,32 @@ mod tests {
     fn the_role_names_the_vips_and_the_most_urgent_problem() {
         let mut status = pair();
         assert_eq!(role(&status), "ha1 holds vi_1");
-        status.vips.extend(vec![crate::status::Vip { state: VipState::Backup, ..status.vips[0].clone() }; 4]);
+        status.vips.extend(vec![
+            crate::status::Vip {
+                state: VipState::Backup,
+                ..status.vips[0].clone()
+            };
+            4
+        ]);
         assert_eq!(role(&status), "ha1 holds vi_1 and is backup for 4 VIPs");
         status.vips.truncate(1);
         status.vips[0].state = VipState::Initialize;
         status.members[0].admin = Some(AdminState::Drain);
         report(&mut status, [Problem::MemberLost { member: "ha2" }]);
-        assert_eq!(role(&status), "ha1 can't hold vi_1 (drain); degraded: `ha2` is unreachable");
+        assert_eq!(
+            role(&status),
+            "ha1 can't hold vi_1 (drain); degraded: `ha2` is unreachable"
+        );
     }
 
     #[test]
     fn columns_that_do_not_fit_move_below_their_row() {
         let text = super::render(&pair(), None, 80);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
-        assert!(text.contains("  4\n    since: 2026-11-22T10:00:00Z\n    candidates: ha1 103\n"), "{text}");
+        assert!(
+            text.contains("  4\n    since: 2026-11-22T10:00:00Z\n    candidates: ha1 103\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -407,15 +529,26 @@ myweb                                                     3
         report(
             &mut status,
             [
-                Problem::HandBackDelayed { vip: "vi_1", member: "ha2" },
+                Problem::HandBackDelayed {
+                    vip: "vi_1",
+                    member: "ha2",
+                },
                 Problem::NodeNotReady { unmet: Vec::new() },
-                Problem::BackendDown { service: "myweb", backend, has_command: false },
+                Problem::BackendDown {
+                    service: "myweb",
+                    backend,
+                    has_command: false,
+                },
             ],
         );
         let text = render(&status);
-        let (_, problems) = text.split_once("2 problems.\ndegraded: ").expect("there are problems");
+        let (_, problems) = text
+            .split_once("2 problems.\ndegraded: ")
+            .expect("there are problems");
         let problems = problems.lines().take_while(|line| !line.is_empty());
-        let lines: Vec<&str> = problems.filter(|line| !line.starts_with("  hint: ")).collect();
+        let lines: Vec<&str> = problems
+            .filter(|line| !line.starts_with("  hint: "))
+            .collect();
         assert_eq!(
             lines,
             [
@@ -442,17 +575,30 @@ myweb                                                     3
             let mut status = pair();
             let backend = &mut status.services[0].backends[0];
             backend.connections_total = Some(10 * times);
-            backend.traffic.ends = [("normal".into(), 7 * times), ("no_reply".into(), 3 * times)].into();
-            (backend.traffic.bytes_in, backend.traffic.bytes_out) = (400 * times, 3_000_000 * times);
-            (backend.traffic.replies, backend.traffic.reply_microseconds) = (times, 1000 * times * times);
+            backend.traffic.ends =
+                [("normal".into(), 7 * times), ("no_reply".into(), 3 * times)].into();
+            (backend.traffic.bytes_in, backend.traffic.bytes_out) =
+                (400 * times, 3_000_000 * times);
+            (backend.traffic.replies, backend.traffic.reply_microseconds) =
+                (times, 1000 * times * times);
             status
         };
         let row = |text: String| {
-            let line = text.lines().find(|line| line.starts_with("myweb/web1")).expect("there is a row");
+            let line = text
+                .lines()
+                .find(|line| line.starts_with("myweb/web1"))
+                .expect("there is a row");
             line.split_whitespace().collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(row(render(&with_traffic(2))), "myweb/web1 20 6 800 B 6.0 MB 2.0 ms");
-        let live = super::render(&with_traffic(2), Some((&with_traffic(1), Duration::from_secs(2))), 200);
+        assert_eq!(
+            row(render(&with_traffic(2))),
+            "myweb/web1 20 6 800 B 6.0 MB 2.0 ms"
+        );
+        let live = super::render(
+            &with_traffic(2),
+            Some((&with_traffic(1), Duration::from_secs(2))),
+            200,
+        );
         assert_eq!(row(live), "myweb/web1 2 5.0 1.5 200 B 1.5 MB 3.0 ms");
     }
 
@@ -462,8 +608,14 @@ myweb                                                     3
         status.members[0].admin = Some(AdminState::Drain);
         status.members[1].admin = Some(AdminState::Ready);
         let text = render(&status);
-        assert!(text.contains("ha1 (self)  192.168.56.21  alive (drain)  0.1.0"), "{text}");
-        assert!(text.contains("ha2         192.168.56.22  alive          0.1.0"), "{text}");
+        assert!(
+            text.contains("ha1 (self)  192.168.56.21  alive (drain)  0.1.0"),
+            "{text}"
+        );
+        assert!(
+            text.contains("ha2         192.168.56.22  alive          0.1.0"),
+            "{text}"
+        );
         assert!(!status.is_degraded());
     }
 
@@ -471,9 +623,17 @@ myweb                                                     3
     fn control_characters_in_a_name_are_replaced() {
         let mut status = pair();
         status.members[1].name = "\u{1b}[2Jha2\n".to_owned();
-        report(&mut status, [Problem::MemberLost { member: "\u{1b}[2Jha2\n" }]);
+        report(
+            &mut status,
+            [Problem::MemberLost {
+                member: "\u{1b}[2Jha2\n",
+            }],
+        );
         let text = render(&status);
         assert!(!text.contains('\u{1b}'));
-        assert!(text.contains("degraded: `?[2Jha2?` is unreachable\n"), "{text}");
+        assert!(
+            text.contains("degraded: `?[2Jha2?` is unreachable\n"),
+            "{text}"
+        );
     }
 }

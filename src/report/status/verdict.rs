@@ -1,4 +1,5 @@
-//! The first line of `chinthe status` and of the page: whether clients are served, and by which nodes.
+//! The first line of `chinthe status` and of the page: whether clients are served, and by which
+//! nodes.
 
 use std::collections::BTreeSet;
 
@@ -21,19 +22,31 @@ impl Status {
     /// Whether clients are served, with a sentence that says so. Names are in backquotes.
     pub fn verdict(&self) -> (Serving, String) {
         if self.is_starting() || self.control_loop_hang().is_some() {
-            return (Serving::Unknown, format!("`{}` can't tell whether clients are served.", self.node));
+            return (
+                Serving::Unknown,
+                format!("`{}` can't tell whether clients are served.", self.node),
+            );
         }
         let nodes = self.serving_nodes();
         // A problem of a node that gets no clients costs only redundancy.
         let hurts = |problem: &&ProblemText| {
             self.vips.is_empty()
                 || problem.nodes.is_empty()
-                || problem.nodes.iter().any(|node| nodes.contains(node.as_str()))
+                || problem
+                    .nodes
+                    .iter()
+                    .any(|node| nodes.contains(node.as_str()))
         };
         let subjects = |kinds: &[ProblemKind]| -> BTreeSet<&str> {
-            let problems = self.problems.iter().filter(|problem| kinds.contains(&problem.kind)).filter(hurts);
+            let problems = self
+                .problems
+                .iter()
+                .filter(|problem| kinds.contains(&problem.kind))
+                .filter(hurts);
             // The subject of a backend's problem is `service/backend`.
-            problems.filter_map(|problem| problem.subject.split('/').next()).collect()
+            problems
+                .filter_map(|problem| problem.subject.split('/').next())
+                .collect()
         };
         let mut unserved = subjects(&[ProblemKind::ServiceWithoutBackend]);
         for vip in &self.vips {
@@ -52,28 +65,46 @@ impl Status {
             ProblemKind::ConnectionLimit,
             ProblemKind::ConnectionsFail,
         ]);
-        let names = |names: &BTreeSet<&str>| list("", names.iter().map(|name| format!("`{name}`")), ", ");
+        let names =
+            |names: &BTreeSet<&str>| list("", names.iter().map(|name| format!("`{name}`")), ", ");
         let served = format!("Clients are served by {}.", names(&nodes));
-        match self.problems.iter().filter(|problem| problem.kind.degrades()).count() {
-            _ if !unserved.is_empty() => {
-                (Serving::Failing, format!("Clients of {} are not served.", names(&unserved)))
-            }
-            _ if !failing.is_empty() => {
-                (Serving::Failing, format!("Some clients of {} are not served.", names(&failing)))
-            }
-            _ if self.vips.is_empty() && !self.ready => {
-                (Serving::Failing, format!("Clients of `{}` are not served.", self.node))
-            }
+        match self
+            .problems
+            .iter()
+            .filter(|problem| problem.kind.degrades())
+            .count()
+        {
+            _ if !unserved.is_empty() => (
+                Serving::Failing,
+                format!("Clients of {} are not served.", names(&unserved)),
+            ),
+            _ if !failing.is_empty() => (
+                Serving::Failing,
+                format!("Some clients of {} are not served.", names(&failing)),
+            ),
+            _ if self.vips.is_empty() && !self.ready => (
+                Serving::Failing,
+                format!("Clients of `{}` are not served.", self.node),
+            ),
             0 => (Serving::Healthy, format!("{served} No problems.")),
             1 => (Serving::Degraded, format!("{served} There is 1 problem.")),
-            count => (Serving::Degraded, format!("{served} There are {count} problems.")),
+            count => (
+                Serving::Degraded,
+                format!("{served} There are {count} problems."),
+            ),
         }
     }
 
     /// The nodes that get new clients. Without a VIP, only this node is known to get any.
     fn serving_nodes(&self) -> BTreeSet<&str> {
-        let of_vips = self.vips.iter().flat_map(|vip| vip.holder.iter().chain(vip.shares.keys()));
-        of_vips.chain(self.vips.is_empty().then_some(&self.node)).map(String::as_str).collect()
+        let of_vips = self
+            .vips
+            .iter()
+            .flat_map(|vip| vip.holder.iter().chain(vip.shares.keys()));
+        of_vips
+            .chain(self.vips.is_empty().then_some(&self.node))
+            .map(String::as_str)
+            .collect()
     }
 }
 
@@ -85,16 +116,39 @@ mod tests {
     #[test]
     fn the_verdict_says_whether_clients_are_served_and_by_which_node() {
         let mut status = pair();
-        assert_eq!(status.verdict().1, "Clients are served by `ha1`. No problems.");
+        assert_eq!(
+            status.verdict().1,
+            "Clients are served by `ha1`. No problems."
+        );
         report(&mut status, [Problem::NodeStarting {}]);
-        assert_eq!(status.verdict().1, "`ha1` can't tell whether clients are served.");
-        report(&mut status, [Problem::ConnectionsFail { service: "myweb", backend: "web1" }]);
-        assert_eq!(status.verdict().1, "Some clients of `myweb` are not served.");
-        report(&mut status, [Problem::ServiceWithoutBackend { service: &pair().services[0] }]);
+        assert_eq!(
+            status.verdict().1,
+            "`ha1` can't tell whether clients are served."
+        );
+        report(
+            &mut status,
+            [Problem::ConnectionsFail {
+                service: "myweb",
+                backend: "web1",
+            }],
+        );
+        assert_eq!(
+            status.verdict().1,
+            "Some clients of `myweb` are not served."
+        );
+        report(
+            &mut status,
+            [Problem::ServiceWithoutBackend {
+                service: &pair().services[0],
+            }],
+        );
         status.problems[0].nodes = vec!["ha1".into()];
         assert_eq!(status.verdict().1, "Clients of `myweb` are not served.");
         status.problems[0].nodes = vec!["ha2".into()];
-        assert_eq!(status.verdict().1, "Clients are served by `ha1`. There is 1 problem.");
+        assert_eq!(
+            status.verdict().1,
+            "Clients are served by `ha1`. There is 1 problem."
+        );
         status.vips[0].holder = None;
         assert_eq!(status.verdict().1, "Clients of `vi_1` are not served.");
     }

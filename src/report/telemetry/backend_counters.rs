@@ -1,4 +1,5 @@
-//! What the driver counts of each backend. A series of the `prometheus` crate would take more memory than all these numbers.
+//! What the driver counts of each backend. A series of the `prometheus` crate would take more
+//! memory than all these numbers.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -56,14 +57,24 @@ impl Counts {
     }
 
     fn downtime(&self) -> Duration {
-        self.downtime + self.down_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.downtime
+            + self
+                .down_since
+                .map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
 impl BackendCounters {
     pub(super) fn new(service: &str, backend: &str) -> Self {
-        let counts = Mutex::new(Counts { changed_at: Timestamp::now(), ..Counts::default() });
-        Self { service: service.into(), backend: backend.into(), counts }
+        let counts = Mutex::new(Counts {
+            changed_at: Timestamp::now(),
+            ..Counts::default()
+        });
+        Self {
+            service: service.into(),
+            backend: backend.into(),
+            counts,
+        }
     }
 
     pub(super) fn configure(&self, backend: &config::Backend) {
@@ -78,7 +89,10 @@ impl BackendCounters {
     pub fn count_check(&self, outcome: Result<Duration, &'static str>) {
         let result = outcome.err().unwrap_or(RESULTS[0]);
         let mut counts = self.counts();
-        counts.checks[RESULTS.iter().position(|known| *known == result).unwrap_or(RESULTS.len() - 1)] += 1;
+        counts.checks[RESULTS
+            .iter()
+            .position(|known| *known == result)
+            .unwrap_or(RESULTS.len() - 1)] += 1;
         counts.check_duration = outcome.unwrap_or(counts.check_duration);
     }
 
@@ -96,28 +110,49 @@ impl BackendCounters {
         (counts.downtime, counts.down_since) = (counts.downtime(), is_down.then(Instant::now));
     }
 
-    #[rustfmt::skip]
     pub(super) fn add_to(&self, families: &mut Families<'_>) {
         let name = [("service", &*self.service), ("backend", &*self.backend)];
         let with = |label, value| [name[0], name[1], (label, value)];
         let counts = *self.counts();
 
         for (to, count) in Verdict::VARIANTS.iter().zip(counts.transitions) {
-            families.add("chinthe_backend_transitions_total", &with("to", to.as_str()), count,
-                "Changes of this node's verdict on the backend.");
+            families.add(
+                "chinthe_backend_transitions_total",
+                &with("to", to.as_str()),
+                count,
+                "Changes of this node's verdict on the backend.",
+            );
         }
-        families.add("chinthe_backend_last_transition_timestamp_seconds", &name, counts.changed_at,
-            "When this node's verdict on the backend last changed, or the daemon started.");
-        families.add("chinthe_backend_downtime_seconds_total", &name, counts.downtime().as_secs_f64(),
-            "How long the backend has been down for this node, in total.");
-        for ((result, count), can_occur) in RESULTS.into_iter().zip(counts.checks).zip(counts.can_occur) {
+        families.add(
+            "chinthe_backend_last_transition_timestamp_seconds",
+            &name,
+            counts.changed_at,
+            "When this node's verdict on the backend last changed, or the daemon started.",
+        );
+        families.add(
+            "chinthe_backend_downtime_seconds_total",
+            &name,
+            counts.downtime().as_secs_f64(),
+            "How long the backend has been down for this node, in total.",
+        );
+        for ((result, count), can_occur) in
+            RESULTS.into_iter().zip(counts.checks).zip(counts.can_occur)
+        {
             if can_occur || count > 0 {
-                families.add("chinthe_backend_checks_total", &with("result", result), count,
-                    "Health checks of the backend by this node, by result.");
+                families.add(
+                    "chinthe_backend_checks_total",
+                    &with("result", result),
+                    count,
+                    "Health checks of the backend by this node, by result.",
+                );
             }
         }
-        families.add("chinthe_backend_check_duration_seconds", &name, counts.check_duration.as_secs_f64(),
-            "Duration of this node's last successful health check.");
+        families.add(
+            "chinthe_backend_check_duration_seconds",
+            &name,
+            counts.check_duration.as_secs_f64(),
+            "Duration of this node's last successful health check.",
+        );
     }
 }
 
@@ -129,7 +164,13 @@ fn can_occur(result: &str, backend: &config::Backend) -> bool {
         "timeout" | "resources" => *kind != HealthCheckKind::None,
         "resolve" => backend.address.known().is_none(),
         "closed" | "tls" => matches!(kind, Talk { .. }),
-        "status" => matches!(kind, Talk { protocol: Protocol::Http(_) | Protocol::Steps(_), .. }),
+        "status" => matches!(
+            kind,
+            Talk {
+                protocol: Protocol::Http(_) | Protocol::Steps(_),
+                ..
+            }
+        ),
         "answer" => matches!(kind, Talk { .. } | Udp(_)),
         "command" => matches!(kind, Exec(_)),
         "agent" => backend.check.agent.is_some(),

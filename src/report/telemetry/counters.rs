@@ -1,8 +1,8 @@
 //! What the driver counts, in one table.
 //!
-//! A row is a field of [`Counters`]: its type, its labels, and the values of those labels that do not name a configured
-//! VIP. A series is stored from its first count on. A scrape shows the others as zero, because Prometheus sees no increase
-//! in a series that begins at 1.
+//! A row is a field of [`Counters`]: its type, its labels, and the values of those labels that do
+//! not name a configured VIP. A series is stored from its first count on. A scrape shows the others
+//! as zero, because Prometheus sees no increase in a series that begins at 1.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,10 @@ use chinthe_wire::seal::Reject;
 
 /// The names of all variants of an enum.
 fn names<T: VariantArray + Copy + Into<&'static str>>() -> Vec<&'static str> {
-    T::VARIANTS.iter().map(|variant| (*variant).into()).collect()
+    T::VARIANTS
+        .iter()
+        .map(|variant| (*variant).into())
+        .collect()
 }
 
 macro_rules! counters {
@@ -61,7 +64,8 @@ counters! {
         "Times that the control loop woke up so late that it ignored its peers' silence.");
     driver_lateness: HistogramVec[] vec![], HistogramOpts::new(
         "chinthe_driver_lateness_seconds", "How late the control loop woke up for its deadlines.")
-        // A timer is exact to 0.1 ms. 15 ms are a stall at the usual interval. Seconds mean that the host was paused.
+        // A timer is exact to 0.1 ms. 15 ms are a stall at the usual interval. Seconds mean that
+        // the host was paused.
         .buckets(vec![0.000_1, 0.000_5, 0.001, 0.002_5, 0.005, 0.015, 0.05, 0.25, 0.5, 1.0, 2.0, 10.0]);
 
     member_transitions: IntCounterVec["to"] vec![names::<MemberState>()], Opts::new(
@@ -82,7 +86,8 @@ counters! {
     failover_duration: HistogramVec["vip", "phase"]
         vec![vec!["detect", "elect", "assign", "announce", "total"]], HistogramOpts::new(
         "chinthe_failover_duration_seconds", "Duration of takeovers by this node, by phase.")
-        // A planned move takes milliseconds, a crash tenths, an expired lease seconds, and VRRP's own timers 3.6 s.
+        // A planned move takes milliseconds, a crash tenths, an expired lease seconds, and VRRP's
+        // own timers 3.6 s.
         .buckets(vec![
             0.001, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0,
         ]);
@@ -98,23 +103,31 @@ counters! {
     gossip_convergence: HistogramVec[] vec![], HistogramOpts::new(
         "chinthe_gossip_convergence_seconds",
         "Time until operator overrides from other nodes arrived here. As exact as the nodes' clocks agree.")
-        // Changes are sent to all members at once. Members that miss them get them in one of the next rounds.
+        // Changes are sent to all members at once. Members that miss them get them in one of the
+        // next rounds.
         .buckets(vec![0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]);
 }
 
 /// The values of the label `channel`.
 const CHANNELS: [&str; 4] = ["advertisement", "beacon", "gossip", "connections"];
 
-/// False for a transition that doesn't have this cause. If it occurs all the same, its series appears then.
+/// False for a transition that doesn't have this cause. If it occurs all the same, its series
+/// appears then.
 fn can_occur(labels: &[(&str, &str)]) -> bool {
     use VipState::{Active, Backup, Initialize};
-    let [_, ("to", to), ("cause", cause)] = *labels else { return true };
+    let [_, ("to", to), ("cause", cause)] = *labels else {
+        return true;
+    };
     let states: &[VipState] = match cause.parse() {
         Ok(Cause::Vacant | Cause::HolderSilent | Cause::Resignation) => &[Active],
         Ok(Cause::Moved) => &[Active, Backup],
-        Ok(Cause::Ready | Cause::Priority | Cause::Conflict | Cause::NoMajority | Cause::PathFailed) => {
-            &[Backup]
-        }
+        Ok(
+            Cause::Ready
+            | Cause::Priority
+            | Cause::Conflict
+            | Cause::NoMajority
+            | Cause::PathFailed,
+        ) => &[Backup],
         Ok(Cause::HoldExpired | Cause::GuardLost | Cause::AddressRemoved | Cause::Group) => {
             &[Backup, Initialize]
         }
@@ -134,17 +147,28 @@ pub struct Family<V, const LABELS: usize> {
 }
 
 impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
-    fn new(series: MetricVec<B>, labels: [&'static str; LABELS], values: Vec<Vec<&'static str>>) -> Self {
+    fn new(
+        series: MetricVec<B>,
+        labels: [&'static str; LABELS],
+        values: Vec<Vec<&'static str>>,
+    ) -> Self {
         // The series with empty labels is the pattern for those without a count.
         series.with_label_values(&[""; LABELS]);
-        Self { series, labels, values }
+        Self {
+            series,
+            labels,
+            values,
+        }
     }
 
     /// The series with these label values, in the order of the labels.
     pub fn with(&self, values: [&str; LABELS]) -> B::M {
         let known = self.values.iter().rev().zip(values.iter().rev());
         for (known, value) in known {
-            debug_assert!(known.contains(value), "`{value}` is missing in the table of counters.rs");
+            debug_assert!(
+                known.contains(value),
+                "`{value}` is missing in the table of counters.rs"
+            );
         }
         self.series.with_label_values(&values)
     }
@@ -153,7 +177,11 @@ impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
     pub(super) fn sum(&self, labels: &[(&str, &str)]) -> f64 {
         let families = self.series.collect();
         let all = families.iter().flat_map(MetricFamily::get_metric);
-        let selected = all.filter(|metric| labels.iter().all(|(name, value)| label(metric, name) == *value));
+        let selected = all.filter(|metric| {
+            labels
+                .iter()
+                .all(|(name, value)| label(metric, name) == *value)
+        });
         selected.fold(0.0, |sum, metric| sum + metric.get_counter().get_value())
     }
 
@@ -167,10 +195,22 @@ impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
     fn add_to(&self, families: &mut Families<'_>, vips: &[String]) {
         for family in &self.series.collect() {
             let values = |metric| self.labels.map(|name| label(metric, name)).to_vec();
-            let counted: BTreeMap<_, _> = family.get_metric().iter().map(|one| (values(one), one)).collect();
+            let counted: BTreeMap<_, _> = family
+                .get_metric()
+                .iter()
+                .map(|one| (values(one), one))
+                .collect();
             for values in self.label_values(vips) {
-                let labels: Vec<_> = self.labels.into_iter().zip(values.iter().copied()).collect();
-                let zero = || counted.get(&[""; LABELS][..]).filter(|_| can_occur(&labels));
+                let labels: Vec<_> = self
+                    .labels
+                    .into_iter()
+                    .zip(values.iter().copied())
+                    .collect();
+                let zero = || {
+                    counted
+                        .get(&[""; LABELS][..])
+                        .filter(|_| can_occur(&labels))
+                };
                 if let Some(metric) = counted.get(&values).or_else(zero) {
                     families.add_collected(family, &labels, metric);
                 }
@@ -184,10 +224,18 @@ impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
 
     /// All combinations of the labels' values.
     fn label_values<'a>(&self, vips: &'a [String]) -> Vec<Vec<&'a str>> {
-        let mut all: Vec<Vec<&str>> =
-            if self.is_of_vip() { vips.iter().map(|vip| vec![vip.as_str()]).collect() } else { vec![vec![]] };
+        let mut all: Vec<Vec<&str>> = if self.is_of_vip() {
+            vips.iter().map(|vip| vec![vip.as_str()]).collect()
+        } else {
+            vec![vec![]]
+        };
         for values in &self.values {
-            let extend = |start: &Vec<&'a str>| values.iter().map(|v| [&start[..], &[*v]].concat()).collect();
+            let extend = |start: &Vec<&'a str>| {
+                values
+                    .iter()
+                    .map(|v| [&start[..], &[*v]].concat())
+                    .collect()
+            };
             all = all.iter().flat_map::<Vec<_>, _>(extend).collect();
         }
         all
@@ -195,5 +243,9 @@ impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
 }
 
 fn label<'m>(metric: &'m Metric, name: &str) -> &'m str {
-    metric.get_label().iter().find(|label| label.name() == name).map_or("", |label| label.value())
+    metric
+        .get_label()
+        .iter()
+        .find(|label| label.name() == name)
+        .map_or("", |label| label.value())
 }

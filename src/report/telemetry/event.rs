@@ -1,7 +1,7 @@
 //! All events that the daemon reports, in one table.
 //!
-//! Names and fields of events are a public interface: scripts and alerts depend on them. Other log messages are for
-//! finding errors and may change at any time.
+//! Names and fields of events are a public interface: scripts and alerts depend on them. Other log
+//! messages are for finding errors and may change at any time.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ pub struct EventDescription {
     pub fields: &'static [&'static str],
     /// What has happened.
     pub meaning: &'static str,
-    /// The event in the log and on the status page. `{field}` is a field's value; a part in `[…]` is left out if its field has none.
+    /// The event in the log and on the status page. `{field}` is a field's value; a part in `[…]`
+    /// is left out if its field has none.
     sentence: &'static str,
 }
 
@@ -244,8 +245,17 @@ events! {
 impl<'a> Event<'a> {
     /// The event of a transition of the VIP called `vip`.
     pub fn of_transition(vip: &'a str, transition: &Transition) -> Self {
-        let Transition { priority, term, phases, .. } = *transition;
-        let (from, to, cause) = (transition.from.as_str(), transition.to.as_str(), transition.cause.as_str());
+        let Transition {
+            priority,
+            term,
+            phases,
+            ..
+        } = *transition;
+        let (from, to, cause) = (
+            transition.from.as_str(),
+            transition.to.as_str(),
+            transition.cause.as_str(),
+        );
         match (transition.from, transition.to) {
             (_, VipState::Active) => Self::VipAcquired {
                 vip,
@@ -258,14 +268,35 @@ impl<'a> Event<'a> {
                 elect_ms: phases.map(|phases| milliseconds(phases.elect)),
                 assign_ms: phases.map(|phases| milliseconds(phases.assign)),
             },
-            (VipState::Active, _) => Self::VipReleased { vip, from, to, cause, priority, term },
-            (_, VipState::Backup) => Self::VipCandidate { vip, from, to, cause, priority, term },
-            (_, VipState::Initialize) => Self::VipWithdrawn { vip, from, to, cause, priority, term },
+            (VipState::Active, _) => Self::VipReleased {
+                vip,
+                from,
+                to,
+                cause,
+                priority,
+                term,
+            },
+            (_, VipState::Backup) => Self::VipCandidate {
+                vip,
+                from,
+                to,
+                cause,
+                priority,
+                term,
+            },
+            (_, VipState::Initialize) => Self::VipWithdrawn {
+                vip,
+                from,
+                to,
+                cause,
+                priority,
+                term,
+            },
         }
     }
 
-    /// The event of a complete takeover. `announce` is the time from the kernel's acknowledgement of the address to the
-    /// first announcement.
+    /// The event of a complete takeover. `announce` is the time from the kernel's acknowledgement
+    /// of the address to the first announcement.
     pub fn of_takeover(
         vip: &'a str,
         transition: &Transition,
@@ -300,7 +331,11 @@ mod tests {
     fn every_sentence_uses_only_the_fields_of_its_event() {
         for event in VOCABULARY {
             let mut used = event.sentence.split(['{', '}']).skip(1).step_by(2);
-            assert!(used.all(|field| event.fields.contains(&field)), "{}", event.name);
+            assert!(
+                used.all(|field| event.fields.contains(&field)),
+                "{}",
+                event.name
+            );
         }
     }
 }

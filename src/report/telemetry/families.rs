@@ -1,4 +1,5 @@
-//! The metric families of one scrape. Each series is written as text at once: a large configuration has hundreds of thousands.
+//! The metric families of one scrape. Each series is written as text at once: a large configuration
+//! has hundreds of thousands.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,7 +32,10 @@ enum Part {
 
 impl<'a> Families<'a> {
     pub(super) fn new(is_shown: &'a dyn Fn(&str) -> bool) -> Self {
-        Self { is_shown, texts: BTreeMap::new() }
+        Self {
+            is_shown,
+            texts: BTreeMap::new(),
+        }
     }
 
     /// The text of each family, in the order of their names.
@@ -41,7 +45,11 @@ impl<'a> Families<'a> {
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
     pub(super) fn add(&mut self, name: &str, labels: Labels<'_>, value: impl Value, help: &str) {
-        let part = if name.ends_with("_total") { Part::Counter } else { Part::Gauge };
+        let part = if name.ends_with("_total") {
+            Part::Counter
+        } else {
+            Part::Gauge
+        };
         self.add_line(name, labels, part, value.as_f64(), help);
     }
 
@@ -53,26 +61,40 @@ impl<'a> Families<'a> {
         durations: &Durations,
         help: &str,
     ) {
-        let buckets =
-            durations.bounds.iter().zip(&durations.buckets).scan(0, |count, (bound, observations)| {
+        let buckets = durations.bounds.iter().zip(&durations.buckets).scan(
+            0,
+            |count, (bound, observations)| {
                 *count += observations;
                 Some((bound.as_secs_f64(), *count))
-            });
+            },
+        );
         let total = (durations.sum.as_secs_f64(), durations.buckets.iter().sum());
         self.add_histogram(name, labels, buckets, total, help);
     }
 
     /// Adds a series that the `prometheus` crate has counted.
-    pub(super) fn add_collected(&mut self, family: &MetricFamily, labels: Labels<'_>, metric: &Metric) {
+    pub(super) fn add_collected(
+        &mut self,
+        family: &MetricFamily,
+        labels: Labels<'_>,
+        metric: &Metric,
+    ) {
         let (name, help) = (family.name(), family.help());
         if family.get_field_type() == MetricType::HISTOGRAM {
             let histogram = metric.get_histogram();
-            let buckets =
-                histogram.get_bucket().iter().map(|one| (one.upper_bound(), one.cumulative_count()));
+            let buckets = histogram
+                .get_bucket()
+                .iter()
+                .map(|one| (one.upper_bound(), one.cumulative_count()));
             let total = (histogram.get_sample_sum(), histogram.get_sample_count());
             self.add_histogram(name, labels, buckets, total, help);
         } else {
-            self.add(name, labels, metric.get_counter().get_value() + metric.get_gauge().get_value(), help);
+            self.add(
+                name,
+                labels,
+                metric.get_counter().get_value() + metric.get_gauge().get_value(),
+                help,
+            );
         }
     }
 
@@ -129,10 +151,19 @@ fn write_labels(text: &mut String, labels: Labels<'_>, part: Part) {
         _ => None,
     };
     let mut separator = "{";
-    for (name, value) in labels.iter().copied().chain(bound.as_deref().map(|bound| ("le", bound))) {
+    for (name, value) in labels
+        .iter()
+        .copied()
+        .chain(bound.as_deref().map(|bound| ("le", bound)))
+    {
         text.extend([std::mem::replace(&mut separator, ","), name, "=\""]);
         if value.contains(['\\', '"', '\n']) {
-            text.push_str(&value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+            text.push_str(
+                &value
+                    .replace('\\', "\\\\")
+                    .replace('"', "\\\"")
+                    .replace('\n', "\\n"),
+            );
         } else {
             text.push_str(value);
         }

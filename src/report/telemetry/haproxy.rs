@@ -1,7 +1,8 @@
-//! `haproxy_*`: metrics for dashboards and alerts that were made for `HAProxy`'s own exporter, of a proxy in TCP mode.
+//! `haproxy_*`: metrics for dashboards and alerts that were made for `HAProxy`'s own exporter, of a
+//! proxy in TCP mode.
 //!
-//! A service is both a frontend and a backend there; one of its backends is a server. Metrics without a true value here
-//! are left out: highest rates, queue times, anything of HTTP or TLS.
+//! A service is both a frontend and a backend there; one of its backends is a server. Metrics
+//! without a true value here are left out: highest rates, queue times, anything of HTTP or TLS.
 
 use jiff::Timestamp;
 use prometheus::proto::MetricFamily;
@@ -13,13 +14,20 @@ use crate::status::{Backend, Service, Status};
 use chinthe_core::{AdminState, Verdict};
 use chinthe_wire::backend_id;
 
-pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metrics, process: &[MetricFamily]) {
+pub(super) fn add(
+    families: &mut Families<'_>,
+    status: &Status,
+    metrics: &Metrics,
+    process: &[MetricFamily],
+) {
     add_process(families, status, process);
     for service in status.services.iter().filter(|service| service.enabled) {
         let mut downs = 0;
         for backend in &service.backends {
             let counters = metrics.backend(backend_id(&service.name, &backend.name));
-            let counts = counters.map(|counters| *counters.counts()).unwrap_or_default();
+            let counts = counters
+                .map(|counters| *counters.counts())
+                .unwrap_or_default();
             downs += counts.transitions[Verdict::Down as usize];
             add_server(families, &service.name, backend, &counts);
         }
@@ -28,100 +36,326 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metric
     }
 }
 
-#[rustfmt::skip]
 fn add_process(families: &mut Families<'_>, status: &Status, process: &[MetricFamily]) {
     let sum = |value: fn(&Service) -> u64| status.services.iter().map(value).sum::<u64>();
     let limit = status.proxy.connections_limit;
     let accepted = sum(|service| service.connections_total.unwrap_or(0));
     let gauge = |name| {
-        let series = process.iter().filter(|family| family.name() == name).flat_map(MetricFamily::get_metric);
-        series.map(|metric| metric.get_gauge().get_value()).next().unwrap_or_default()
+        let series = process
+            .iter()
+            .filter(|family| family.name() == name)
+            .flat_map(MetricFamily::get_metric);
+        series
+            .map(|metric| metric.get_gauge().get_value())
+            .next()
+            .unwrap_or_default()
     };
-    let (started, max_fds) = (gauge("process_start_time_seconds"), gauge("process_max_fds"));
+    let (started, max_fds) = (
+        gauge("process_start_time_seconds"),
+        gauge("process_max_fds"),
+    );
 
-    families.add("haproxy_process_nbproc", &[], 1, "Number of processes; always 1.");
-    families.add("haproxy_process_nbthread", &[], status.proxy.workers, "Threads that relay connections.");
-    families.add("haproxy_process_start_time_seconds", &[], started, "Start time since the epoch.");
-    families.add("haproxy_process_uptime_seconds", &[], (Timestamp::now().as_duration().as_secs_f64() - started).max(0.0), "Time since the start.");
-    families.add("haproxy_process_max_fds", &[], max_fds, "Descriptors that may be open.");
-    families.add("haproxy_process_max_connections", &[], limit, "Connections that may be open.");
-    families.add("haproxy_process_hard_max_connections", &[], limit, "Connections that may be open, as at the start.");
-    families.add("haproxy_process_current_connections", &[], sum(|service| service.connections_active),
-        "Clients' connections that are open.");
-    families.add("haproxy_process_connections_total", &[], accepted, "Clients' connections accepted.");
-    families.add("haproxy_process_requests_total", &[], accepted, "Clients' connections accepted; in TCP mode one request each.");
-    families.add("haproxy_process_bytes_out_total", &[], sum(|service| service.traffic.bytes_out), "Bytes sent to clients.");
-    families.add("haproxy_process_dropped_logs_total", &[], status.daemon.log_lines_dropped, "Log lines dropped.");
+    families.add(
+        "haproxy_process_nbproc",
+        &[],
+        1,
+        "Number of processes; always 1.",
+    );
+    families.add(
+        "haproxy_process_nbthread",
+        &[],
+        status.proxy.workers,
+        "Threads that relay connections.",
+    );
+    families.add(
+        "haproxy_process_start_time_seconds",
+        &[],
+        started,
+        "Start time since the epoch.",
+    );
+    families.add(
+        "haproxy_process_uptime_seconds",
+        &[],
+        (Timestamp::now().as_duration().as_secs_f64() - started).max(0.0),
+        "Time since the start.",
+    );
+    families.add(
+        "haproxy_process_max_fds",
+        &[],
+        max_fds,
+        "Descriptors that may be open.",
+    );
+    families.add(
+        "haproxy_process_max_connections",
+        &[],
+        limit,
+        "Connections that may be open.",
+    );
+    families.add(
+        "haproxy_process_hard_max_connections",
+        &[],
+        limit,
+        "Connections that may be open, as at the start.",
+    );
+    families.add(
+        "haproxy_process_current_connections",
+        &[],
+        sum(|service| service.connections_active),
+        "Clients' connections that are open.",
+    );
+    families.add(
+        "haproxy_process_connections_total",
+        &[],
+        accepted,
+        "Clients' connections accepted.",
+    );
+    families.add(
+        "haproxy_process_requests_total",
+        &[],
+        accepted,
+        "Clients' connections accepted; in TCP mode one request each.",
+    );
+    families.add(
+        "haproxy_process_bytes_out_total",
+        &[],
+        sum(|service| service.traffic.bytes_out),
+        "Bytes sent to clients.",
+    );
+    families.add(
+        "haproxy_process_dropped_logs_total",
+        &[],
+        status.daemon.log_lines_dropped,
+        "Log lines dropped.",
+    );
 }
 
-#[rustfmt::skip]
 fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
     let proxy = [("proxy", service.name.as_str())];
     let accepted = service.connections_total.unwrap_or(0);
 
     for (state, is_current) in [("UP", true), ("DOWN", false)] {
-        families.add("haproxy_frontend_status", &[proxy[0], ("state", state)], is_current,
-            "State of the frontend: 1 for the current one.");
+        families.add(
+            "haproxy_frontend_status",
+            &[proxy[0], ("state", state)],
+            is_current,
+            "State of the frontend: 1 for the current one.",
+        );
     }
-    families.add("haproxy_frontend_current_sessions", &proxy, service.connections_active, "Clients' connections that are open.");
-    families.add("haproxy_frontend_limit_sessions", &proxy, limit, "Connections that may be open, over all frontends.");
-    families.add("haproxy_frontend_sessions_total", &proxy, accepted, "Clients' connections accepted.");
-    families.add("haproxy_frontend_connections_total", &proxy, accepted, "Clients' connections accepted.");
-    families.add("haproxy_frontend_bytes_in_total", &proxy, service.traffic.bytes_in, "Bytes from clients.");
-    families.add("haproxy_frontend_bytes_out_total", &proxy, service.traffic.bytes_out, "Bytes to clients.");
-    families.add("haproxy_frontend_denied_connections_total", &proxy, rejected(service, "source_limit"),
-        "Connections refused because their client had too many.");
-    families.add("haproxy_frontend_denied_sessions_total", &proxy, 0, "Sessions refused by a rule; always 0.");
-    families.add("haproxy_frontend_internal_errors_total", &proxy, rejected(service, "resources"),
-        "Connections closed because this host had no resources left.");
+    families.add(
+        "haproxy_frontend_current_sessions",
+        &proxy,
+        service.connections_active,
+        "Clients' connections that are open.",
+    );
+    families.add(
+        "haproxy_frontend_limit_sessions",
+        &proxy,
+        limit,
+        "Connections that may be open, over all frontends.",
+    );
+    families.add(
+        "haproxy_frontend_sessions_total",
+        &proxy,
+        accepted,
+        "Clients' connections accepted.",
+    );
+    families.add(
+        "haproxy_frontend_connections_total",
+        &proxy,
+        accepted,
+        "Clients' connections accepted.",
+    );
+    families.add(
+        "haproxy_frontend_bytes_in_total",
+        &proxy,
+        service.traffic.bytes_in,
+        "Bytes from clients.",
+    );
+    families.add(
+        "haproxy_frontend_bytes_out_total",
+        &proxy,
+        service.traffic.bytes_out,
+        "Bytes to clients.",
+    );
+    families.add(
+        "haproxy_frontend_denied_connections_total",
+        &proxy,
+        rejected(service, "source_limit"),
+        "Connections refused because their client had too many.",
+    );
+    families.add(
+        "haproxy_frontend_denied_sessions_total",
+        &proxy,
+        0,
+        "Sessions refused by a rule; always 0.",
+    );
+    families.add(
+        "haproxy_frontend_internal_errors_total",
+        &proxy,
+        rejected(service, "resources"),
+        "Connections closed because this host had no resources left.",
+    );
 }
 
-#[rustfmt::skip]
 fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs: u64) {
     let proxy = [("proxy", service.name.as_str())];
     let traffic = &service.traffic;
     let sum = |value: &dyn Fn(&Backend) -> u64| service.backends.iter().map(value).sum::<u64>();
     let active = sum(&|server| server.usable.into());
-    let weight = sum(&|server| if server.usable { server.weight.into() } else { 0 });
+    let weight = sum(&|server| {
+        if server.usable {
+            server.weight.into()
+        } else {
+            0
+        }
+    });
     let connects: u64 = traffic.connect_durations.buckets.iter().sum();
     let connect_time = traffic.connect_durations.sum.as_secs_f64() / connects.max(1) as f64;
-    let response_time = traffic.first_bytes.sum.as_secs_f64() / sum(&|server| server.traffic.replies).max(1) as f64;
+    let response_time =
+        traffic.first_bytes.sum.as_secs_f64() / sum(&|server| server.traffic.replies).max(1) as f64;
 
     for (state, is_current) in [("UP", service.up), ("DOWN", !service.up)] {
-        families.add("haproxy_backend_status", &[proxy[0], ("state", state)], is_current,
-            "State of the backend: 1 for the current one.");
+        families.add(
+            "haproxy_backend_status",
+            &[proxy[0], ("state", state)],
+            is_current,
+            "State of the backend: 1 for the current one.",
+        );
     }
-    families.add("haproxy_backend_active_servers", &proxy, active, "Servers in use.");
-    families.add("haproxy_backend_backup_servers", &proxy, 0, "Backup servers in use; always 0.");
-    families.add("haproxy_backend_weight", &proxy, weight, "Weight of the servers in use.");
-    families.add("haproxy_backend_uweight", &proxy, weight, "Weight of the servers in use, as operators set it.");
-    families.add("haproxy_backend_current_sessions", &proxy, sum(&|server| server.connections_active),
-        "Connections to servers that are open.");
-    families.add("haproxy_backend_current_queue", &proxy, traffic.waiting, "Clients that wait for a usable server.");
-    families.add("haproxy_backend_limit_sessions", &proxy, limit, "Connections that may be open, over all backends.");
-    families.add("haproxy_backend_connect_time_average_seconds", &proxy, connect_time, "Average duration of a connect since the start.");
-    families.add("haproxy_backend_sessions_total", &proxy, service.connections_total.unwrap_or(0), "Clients' connections handed to it.");
-    families.add("haproxy_backend_connection_attempts_total", &proxy, sum(&attempts), "Attempts to connect to a server.");
-    families.add("haproxy_backend_loadbalanced_total", &proxy, sum(&attempts), "Times that one of its servers was selected.");
-    families.add("haproxy_backend_connection_errors_total", &proxy, sum(&failures), "Attempts to connect to a server that failed.");
-    families.add("haproxy_backend_retry_warnings_total", &proxy, 0, "Further attempts with the same server; always 0.");
-    families.add("haproxy_backend_redispatch_warnings_total", &proxy, traffic.connect_retries, "Further attempts with another server.");
-    families.add("haproxy_backend_client_aborts_total", &proxy, rejected(service, "client_gone") + sum(&client_aborts),
-        "Connections that clients have reset, or closed before they had a server.");
-    families.add("haproxy_backend_server_aborts_total", &proxy, sum(&server_aborts), "Connections that servers have reset.");
-    families.add("haproxy_backend_response_errors_total", &proxy, sum(&|server| server.traffic.failed()),
-        "Connections that servers have reset, or have left without a reply.");
-    families.add("haproxy_backend_response_time_average_seconds", &proxy, response_time,
-        "Average time to a server's first byte since the start.");
-    families.add("haproxy_backend_internal_errors_total", &proxy, rejected(service, "resources"),
-        "Connections closed because this host had no resources left.");
-    families.add("haproxy_backend_check_up_down_total", &proxy, downs,
-        "Times that one of its servers went down.");
-    families.add("haproxy_backend_bytes_in_total", &proxy, traffic.bytes_in, "Bytes to servers.");
-    families.add("haproxy_backend_bytes_out_total", &proxy, traffic.bytes_out, "Bytes from servers.");
+    families.add(
+        "haproxy_backend_active_servers",
+        &proxy,
+        active,
+        "Servers in use.",
+    );
+    families.add(
+        "haproxy_backend_backup_servers",
+        &proxy,
+        0,
+        "Backup servers in use; always 0.",
+    );
+    families.add(
+        "haproxy_backend_weight",
+        &proxy,
+        weight,
+        "Weight of the servers in use.",
+    );
+    families.add(
+        "haproxy_backend_uweight",
+        &proxy,
+        weight,
+        "Weight of the servers in use, as operators set it.",
+    );
+    families.add(
+        "haproxy_backend_current_sessions",
+        &proxy,
+        sum(&|server| server.connections_active),
+        "Connections to servers that are open.",
+    );
+    families.add(
+        "haproxy_backend_current_queue",
+        &proxy,
+        traffic.waiting,
+        "Clients that wait for a usable server.",
+    );
+    families.add(
+        "haproxy_backend_limit_sessions",
+        &proxy,
+        limit,
+        "Connections that may be open, over all backends.",
+    );
+    families.add(
+        "haproxy_backend_connect_time_average_seconds",
+        &proxy,
+        connect_time,
+        "Average duration of a connect since the start.",
+    );
+    families.add(
+        "haproxy_backend_sessions_total",
+        &proxy,
+        service.connections_total.unwrap_or(0),
+        "Clients' connections handed to it.",
+    );
+    families.add(
+        "haproxy_backend_connection_attempts_total",
+        &proxy,
+        sum(&attempts),
+        "Attempts to connect to a server.",
+    );
+    families.add(
+        "haproxy_backend_loadbalanced_total",
+        &proxy,
+        sum(&attempts),
+        "Times that one of its servers was selected.",
+    );
+    families.add(
+        "haproxy_backend_connection_errors_total",
+        &proxy,
+        sum(&failures),
+        "Attempts to connect to a server that failed.",
+    );
+    families.add(
+        "haproxy_backend_retry_warnings_total",
+        &proxy,
+        0,
+        "Further attempts with the same server; always 0.",
+    );
+    families.add(
+        "haproxy_backend_redispatch_warnings_total",
+        &proxy,
+        traffic.connect_retries,
+        "Further attempts with another server.",
+    );
+    families.add(
+        "haproxy_backend_client_aborts_total",
+        &proxy,
+        rejected(service, "client_gone") + sum(&client_aborts),
+        "Connections that clients have reset, or closed before they had a server.",
+    );
+    families.add(
+        "haproxy_backend_server_aborts_total",
+        &proxy,
+        sum(&server_aborts),
+        "Connections that servers have reset.",
+    );
+    families.add(
+        "haproxy_backend_response_errors_total",
+        &proxy,
+        sum(&|server| server.traffic.failed()),
+        "Connections that servers have reset, or have left without a reply.",
+    );
+    families.add(
+        "haproxy_backend_response_time_average_seconds",
+        &proxy,
+        response_time,
+        "Average time to a server's first byte since the start.",
+    );
+    families.add(
+        "haproxy_backend_internal_errors_total",
+        &proxy,
+        rejected(service, "resources"),
+        "Connections closed because this host had no resources left.",
+    );
+    families.add(
+        "haproxy_backend_check_up_down_total",
+        &proxy,
+        downs,
+        "Times that one of its servers went down.",
+    );
+    families.add(
+        "haproxy_backend_bytes_in_total",
+        &proxy,
+        traffic.bytes_in,
+        "Bytes to servers.",
+    );
+    families.add(
+        "haproxy_backend_bytes_out_total",
+        &proxy,
+        traffic.bytes_out,
+        "Bytes from servers.",
+    );
 }
 
-#[rustfmt::skip]
 fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, counts: &Counts) {
     let labels = [("proxy", service), ("server", &server.name)];
     let current = match server.admin {
@@ -130,42 +364,146 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
         AdminState::Ready if server.usable => "UP",
         AdminState::Ready => "DOWN",
     };
-    let (failed_checks, check_duration) = (counts.failed_checks(), counts.check_duration.as_secs_f64());
+    let (failed_checks, check_duration) =
+        (counts.failed_checks(), counts.check_duration.as_secs_f64());
     let downs = counts.transitions[Verdict::Down as usize];
-    let last_change = Timestamp::now().duration_since(counts.changed_at).as_secs_f64();
+    let last_change = Timestamp::now()
+        .duration_since(counts.changed_at)
+        .as_secs_f64();
     let traffic = &server.traffic;
     let connected = server.connections_total.unwrap_or(0);
 
     for state in ["UP", "DOWN", "MAINT", "DRAIN"] {
-        families.add("haproxy_server_status", &[labels[0], labels[1], ("state", state)], state == current,
-            "State of the server: 1 for the current one.");
+        families.add(
+            "haproxy_server_status",
+            &[labels[0], labels[1], ("state", state)],
+            state == current,
+            "State of the server: 1 for the current one.",
+        );
     }
-    families.add("haproxy_server_weight", &labels, server.weight, "The server's weight.");
-    families.add("haproxy_server_uweight", &labels, server.weight, "The server's weight, as operators set it.");
-    families.add("haproxy_server_current_sessions", &labels, server.connections_active, "Connections to the server that are open.");
-    families.add("haproxy_server_used_connections_current", &labels, server.connections_active, "Connections to the server that are in use.");
-    families.add("haproxy_server_current_queue", &labels, 0, "Requests in a queue; always 0.");
-    families.add("haproxy_server_check_duration_seconds", &labels, check_duration,
-        "Duration of the last successful health check.");
-    families.add("haproxy_server_sessions_total", &labels, connected, "Connections established.");
-    families.add("haproxy_server_connection_attempts_total", &labels, attempts(server), "Attempts to connect.");
-    families.add("haproxy_server_connection_errors_total", &labels, failures(server), "Attempts to connect that failed.");
-    families.add("haproxy_server_client_aborts_total", &labels, client_aborts(server), "Connections that clients have reset.");
-    families.add("haproxy_server_server_aborts_total", &labels, server_aborts(server), "Connections that the server has reset.");
-    families.add("haproxy_server_response_errors_total", &labels, traffic.failed(),
-        "Connections that the server has reset, or has left without a reply.");
-    families.add("haproxy_server_response_time_average_seconds", &labels, traffic.mean_reply_time().unwrap_or_default().as_secs_f64(),
-        "Average time to the server's first byte since the start.");
-    families.add("haproxy_server_loadbalanced_total", &labels, attempts(server), "Times that the server was selected.");
-    families.add("haproxy_server_check_last_change_seconds", &labels, last_change.max(0.0), "Time since the last change between up and down.");
-    families.add("haproxy_server_check_failures_total", &labels, failed_checks, "Health checks that failed.");
-    families.add("haproxy_server_check_up_down_total", &labels, downs, "Times that the server went down.");
-    families.add("haproxy_server_bytes_in_total", &labels, traffic.bytes_in, "Bytes to the server.");
-    families.add("haproxy_server_bytes_out_total", &labels, traffic.bytes_out, "Bytes from the server.");
+    families.add(
+        "haproxy_server_weight",
+        &labels,
+        server.weight,
+        "The server's weight.",
+    );
+    families.add(
+        "haproxy_server_uweight",
+        &labels,
+        server.weight,
+        "The server's weight, as operators set it.",
+    );
+    families.add(
+        "haproxy_server_current_sessions",
+        &labels,
+        server.connections_active,
+        "Connections to the server that are open.",
+    );
+    families.add(
+        "haproxy_server_used_connections_current",
+        &labels,
+        server.connections_active,
+        "Connections to the server that are in use.",
+    );
+    families.add(
+        "haproxy_server_current_queue",
+        &labels,
+        0,
+        "Requests in a queue; always 0.",
+    );
+    families.add(
+        "haproxy_server_check_duration_seconds",
+        &labels,
+        check_duration,
+        "Duration of the last successful health check.",
+    );
+    families.add(
+        "haproxy_server_sessions_total",
+        &labels,
+        connected,
+        "Connections established.",
+    );
+    families.add(
+        "haproxy_server_connection_attempts_total",
+        &labels,
+        attempts(server),
+        "Attempts to connect.",
+    );
+    families.add(
+        "haproxy_server_connection_errors_total",
+        &labels,
+        failures(server),
+        "Attempts to connect that failed.",
+    );
+    families.add(
+        "haproxy_server_client_aborts_total",
+        &labels,
+        client_aborts(server),
+        "Connections that clients have reset.",
+    );
+    families.add(
+        "haproxy_server_server_aborts_total",
+        &labels,
+        server_aborts(server),
+        "Connections that the server has reset.",
+    );
+    families.add(
+        "haproxy_server_response_errors_total",
+        &labels,
+        traffic.failed(),
+        "Connections that the server has reset, or has left without a reply.",
+    );
+    families.add(
+        "haproxy_server_response_time_average_seconds",
+        &labels,
+        traffic.mean_reply_time().unwrap_or_default().as_secs_f64(),
+        "Average time to the server's first byte since the start.",
+    );
+    families.add(
+        "haproxy_server_loadbalanced_total",
+        &labels,
+        attempts(server),
+        "Times that the server was selected.",
+    );
+    families.add(
+        "haproxy_server_check_last_change_seconds",
+        &labels,
+        last_change.max(0.0),
+        "Time since the last change between up and down.",
+    );
+    families.add(
+        "haproxy_server_check_failures_total",
+        &labels,
+        failed_checks,
+        "Health checks that failed.",
+    );
+    families.add(
+        "haproxy_server_check_up_down_total",
+        &labels,
+        downs,
+        "Times that the server went down.",
+    );
+    families.add(
+        "haproxy_server_bytes_in_total",
+        &labels,
+        traffic.bytes_in,
+        "Bytes to the server.",
+    );
+    families.add(
+        "haproxy_server_bytes_out_total",
+        &labels,
+        traffic.bytes_out,
+        "Bytes from the server.",
+    );
 }
 
 fn failures(server: &Backend) -> u64 {
-    server.traffic.connect_failures.iter().map(|(_, count)| count).sum()
+    server
+        .traffic
+        .connect_failures
+        .iter()
+        .map(|(_, count)| count)
+        .sum()
 }
 
 fn client_aborts(server: &Backend) -> u64 {
@@ -181,5 +519,11 @@ fn attempts(server: &Backend) -> u64 {
 }
 
 fn rejected(service: &Service, reason: &str) -> u64 {
-    service.traffic.rejected.iter().filter(|(known, _)| *known == reason).map(|(_, count)| count).sum()
+    service
+        .traffic
+        .rejected
+        .iter()
+        .filter(|(known, _)| *known == reason)
+        .map(|(_, count)| count)
+        .sum()
 }

@@ -1,4 +1,5 @@
-//! The log in systemd's journal, with the journal's native protocol: one datagram per entry, which keeps the fields.
+//! The log in systemd's journal, with the journal's native protocol: one datagram per entry, which
+//! keeps the fields.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
@@ -63,7 +64,10 @@ impl Journal {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         UnixDatagram::unbound()?.connect(path)?;
         // Not connected: after a restart the journal has another socket at the same path.
-        Ok(Self { socket: UnixDatagram::unbound()?, path: path.to_owned() })
+        Ok(Self {
+            socket: UnixDatagram::unbound()?,
+            path: path.to_owned(),
+        })
     }
 }
 
@@ -111,11 +115,15 @@ mod tests {
         assert!(Journal::open(&path).is_err());
         let listener = UnixDatagram::bind(&path).expect("the path is free");
         let mut journal = Journal::open(&path).expect("the journal listens");
-        journal.write_all(&entry(&record())).expect("it never fails");
+        journal
+            .write_all(&entry(&record()))
+            .expect("it never fails");
         let mut bytes = [0; 1024];
         let length = listener.recv(&mut bytes).expect("an entry");
         assert_eq!(bytes[..length], entry(&record()));
         std::fs::remove_file(&path).expect("it is there");
-        journal.write_all(b"MESSAGE=lost\n").expect("it never fails");
+        journal
+            .write_all(b"MESSAGE=lost\n")
+            .expect("it never fails");
     }
 }

@@ -1,31 +1,48 @@
-//! `keepalived_*`: metrics for dashboards and alerts that were made for keepalived's usual exporter.
+//! `keepalived_*`: metrics for dashboards and alerts that were made for keepalived's usual
+//! exporter.
 //!
-//! The exporter's labels are `iname` (the VIP's name), `intf`, `vrid` and, for the state, `ip_address`. A VIP has no virtual router
-//! id here, so `vrid` is 0. Metrics of VRRP packets (TTL, address lists, priority 0, interval) are left out.
+//! The exporter's labels are `iname` (the VIP's name), `intf`, `vrid` and, for the state,
+//! `ip_address`. A VIP has no virtual router id here, so `vrid` is 0. Metrics of VRRP packets (TTL,
+//! address lists, priority 0, interval) are left out.
 
 use super::families::Families;
 use super::metrics::Metrics;
 use crate::status::Status;
 use chinthe_core::{Verdict, VipState};
 
-#[rustfmt::skip]
 pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metrics) {
     let counters = &metrics.counters;
     let messages = |direction| -> f64 {
-        let sum = |channel| counters.peer_messages.sum(&[("channel", channel), ("direction", direction)]);
+        let sum = |channel| {
+            counters
+                .peer_messages
+                .sum(&[("channel", channel), ("direction", direction)])
+        };
         sum("advertisement") + sum("beacon")
     };
     let rejected = |reasons: &[&str]| -> f64 {
         let labels = |reason| [("channel", "advertisement"), ("reason", reason)];
-        reasons.iter().map(|reason| counters.peer_messages_rejected.sum(&labels(reason))).sum()
+        reasons
+            .iter()
+            .map(|reason| counters.peer_messages_rejected.sum(&labels(reason)))
+            .sum()
     };
     let (sent, received) = (messages("out"), messages("in"));
     let malformed = rejected(&["short", "malformed"]);
     let unauthentic = rejected(&["key", "forged", "replayed"]);
 
-    families.add("keepalived_up", &[], 1, "Whether the daemon runs; always 1.");
+    families.add(
+        "keepalived_up",
+        &[],
+        1,
+        "Whether the daemon runs; always 1.",
+    );
     for vip in &status.vips {
-        let labels = [("iname", vip.name.as_str()), ("intf", &vip.interface), ("vrid", "0")];
+        let labels = [
+            ("iname", vip.name.as_str()),
+            ("intf", &vip.interface),
+            ("vrid", "0"),
+        ];
         let state = match vip.state {
             VipState::Active => 2,
             VipState::Backup => 1,
@@ -34,25 +51,58 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metric
         };
         for address in &vip.addresses {
             let address = address.split('/').next().unwrap_or_default();
-            families.add("keepalived_vrrp_state", &[labels[0], labels[1], labels[2], ("ip_address", address)], state,
-                "State of the VIP: 0 starting, 1 backup, 2 master, 3 fault.");
+            families.add(
+                "keepalived_vrrp_state",
+                &[labels[0], labels[1], labels[2], ("ip_address", address)],
+                state,
+                "State of the VIP: 0 starting, 1 backup, 2 master, 3 fault.",
+            );
         }
-        let [acquired, released] = ["acquired", "released"].map(|change| metrics.holds.with_label_values(&[&*vip.name, change]).get());
-        families.add("keepalived_become_master_total", &labels, acquired,
-            "Times that this node became the holder.");
-        families.add("keepalived_release_master_total", &labels, released,
-            "Times that this node released the VIP.");
-        families.add("keepalived_advertisements_sent_total", &labels, sent,
-            "Advertisements sent. Each one is for all VIPs.");
-        families.add("keepalived_advertisements_received_total", &labels, received,
-            "Advertisements received. Each one is for all VIPs.");
-        families.add("keepalived_packet_length_errors_total", &labels, malformed,
-            "Advertisements that were too short or malformed.");
-        families.add("keepalived_authentication_failure_total", &labels, unauthentic,
-            "Advertisements that were encrypted with another secret, forged or replayed.");
+        let [acquired, released] = ["acquired", "released"]
+            .map(|change| metrics.holds.with_label_values(&[&*vip.name, change]).get());
+        families.add(
+            "keepalived_become_master_total",
+            &labels,
+            acquired,
+            "Times that this node became the holder.",
+        );
+        families.add(
+            "keepalived_release_master_total",
+            &labels,
+            released,
+            "Times that this node released the VIP.",
+        );
+        families.add(
+            "keepalived_advertisements_sent_total",
+            &labels,
+            sent,
+            "Advertisements sent. Each one is for all VIPs.",
+        );
+        families.add(
+            "keepalived_advertisements_received_total",
+            &labels,
+            received,
+            "Advertisements received. Each one is for all VIPs.",
+        );
+        families.add(
+            "keepalived_packet_length_errors_total",
+            &labels,
+            malformed,
+            "Advertisements that were too short or malformed.",
+        );
+        families.add(
+            "keepalived_authentication_failure_total",
+            &labels,
+            unauthentic,
+            "Advertisements that were encrypted with another secret, forged or replayed.",
+        );
     }
     for check in &status.checks {
-        families.add("keepalived_script_status", &[("name", &check.name)], check.health == Verdict::Up,
-            "Whether the command of a check succeeds.");
+        families.add(
+            "keepalived_script_status",
+            &[("name", &check.name)],
+            check.health == Verdict::Up,
+            "Whether the command of a check succeeds.",
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Log lines at a high rate. They look like those of a [`Record`], but need no allocation and share a system call.
+//! Log lines at a high rate. They look like those of a [`Record`], but need no allocation and share
+//! a system call.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -10,7 +11,8 @@ use super::Record;
 use super::log::{Format, LineWriter};
 use super::syslog::Syslog;
 
-/// A pipe keeps a write of this size in one piece (`PIPE_BUF`), also if other processes write to it.
+/// A pipe keeps a write of this size in one piece (`PIPE_BUF`), also if other processes write to
+/// it.
 const LONGEST_WRITE: usize = 4096;
 
 /// The value of a field.
@@ -30,7 +32,8 @@ pub enum Field<'a> {
 /// Names and values. A line leaves the fields without a value out.
 pub type Fields<'a> = [(&'static str, Option<Field<'a>>)];
 
-/// Collects lines of the level `INFO`. It blocks while standard error is blocked, so it needs a thread of its own.
+/// Collects lines of the level `INFO`. It blocks while standard error is blocked, so it needs a
+/// thread of its own.
 #[derive(Debug)]
 pub struct Lines {
     log: LineWriter,
@@ -43,7 +46,12 @@ pub struct Lines {
 impl Lines {
     /// Lines for the syslog server if there is one, else for the log.
     pub fn new(log: LineWriter, syslog: Option<Syslog>) -> Self {
-        Self { log, syslog, buffer: Vec::new(), time: String::new() }
+        Self {
+            log,
+            syslog,
+            buffer: Vec::new(),
+            time: String::new(),
+        }
     }
 
     /// Adds a line. Its texts must have no control characters.
@@ -58,7 +66,13 @@ impl Lines {
         if before == 0 {
             self.read_clock();
         }
-        render(&mut self.buffer, self.log.format == Format::Json, &self.time, message, fields);
+        render(
+            &mut self.buffer,
+            self.log.format == Format::Json,
+            &self.time,
+            message,
+            fields,
+        );
         if self.buffer.len() > LONGEST_WRITE {
             // The new line stays in the buffer, so that the write is not too long.
             self.write(before);
@@ -84,9 +98,9 @@ impl Lines {
 }
 
 fn record(message: &str, fields: &Fields<'_>) -> Record {
-    let fields = fields
-        .iter()
-        .filter_map(|(name, value)| Some(((*name).to_owned(), serde_json::to_value((*value)?).ok()?)));
+    let fields = fields.iter().filter_map(|(name, value)| {
+        Some(((*name).to_owned(), serde_json::to_value((*value)?).ok()?))
+    });
     Record::message(message, fields.collect())
 }
 
@@ -100,14 +114,24 @@ fn render(line: &mut Vec<u8>, is_json: bool, time: &str, message: &str, fields: 
         serde_json::to_writer(line, &value).expect("text and numbers can be written as JSON");
     };
     if is_json {
-        add(line, [r#"{"timestamp":""#, time, r#"","level":"INFO","message":"#]);
+        add(
+            line,
+            [r#"{"timestamp":""#, time, r#"","level":"INFO","message":"#],
+        );
         add_value(line, Field::Text(message));
     } else {
         add(line, [time, "  INFO ", message]);
     }
     for (name, value) in fields {
         let Some(value) = value else { continue };
-        add(line, if is_json { [",\"", name, "\":"] } else { [" ", name, "="] });
+        add(
+            line,
+            if is_json {
+                [",\"", name, "\":"]
+            } else {
+                [" ", name, "="]
+            },
+        );
         add_value(line, *value);
     }
     line.extend_from_slice(if is_json { b"}\n" } else { b"\n" });
@@ -130,7 +154,13 @@ mod tests {
         let json = serde_json::to_string(&record.document()).unwrap();
         for (is_json, expected) in [(false, record.line(false)), (true, json)] {
             let mut line = Vec::new();
-            render(&mut line, is_json, &format!("{:.6}", record.at), "connection", &fields);
+            render(
+                &mut line,
+                is_json,
+                &format!("{:.6}", record.at),
+                "connection",
+                &fields,
+            );
             assert_eq!(String::from_utf8(line).unwrap(), expected + "\n");
         }
     }

@@ -5,7 +5,8 @@
 //!                                  └─ events ─> admin server
 //! ```
 //!
-//! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader never blocks the daemon.
+//! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader
+//! never blocks the daemon.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -55,7 +56,10 @@ pub enum Format {
 }
 
 fn unknown_format(name: &str) -> Failure {
-    Failure::new(format!("`{name}` is not a log format"), "use `auto`, `text`, `json` or `journald`")
+    Failure::new(
+        format!("`{name}` is not a log format"),
+        "use `auto`, `text`, `json` or `journald`",
+    )
 }
 
 /// The log of this process. Dropping it writes the waiting lines, for about a second at most.
@@ -71,8 +75,8 @@ pub struct Log {
 
 type LogSubscriber = Layered<LogLayer, Registry>;
 
-/// Sends spans to a collector. `None` until [`Log::export_spans`], because the log starts before the configuration is
-/// read, and the collector needs the node's name from there.
+/// Sends spans to a collector. `None` until [`Log::export_spans`], because the log starts before
+/// the configuration is read, and the collector needs the node's name from there.
 type SpanLayer = Option<OpenTelemetryLayer<LogSubscriber, SdkTracer>>;
 
 /// All events since the start.
@@ -106,7 +110,8 @@ impl Dropped {
     }
 }
 
-/// Starts the log and the event stream of this process. The level is `INFO` where `CHINTHE_LOG` sets no other one.
+/// Starts the log and the event stream of this process. The level is `INFO` where `CHINTHE_LOG`
+/// sets no other one.
 pub fn start(format: Format) -> Result<(Log, Events), Failure> {
     let format = match (format, variable(FORMAT_VARIABLE)) {
         (Format::Auto, Some(name)) => name.parse().map_err(|failure: Failure| Failure {
@@ -117,7 +122,9 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
     };
     let filter = EnvFilter::builder()
         .with_default_directive(LevelFilter::INFO.into())
-        .parse(with_crate_names(&variable(FILTER_VARIABLE).unwrap_or_default()))
+        .parse(with_crate_names(
+            &variable(FILTER_VARIABLE).unwrap_or_default(),
+        ))
         .map_err(|error| {
             let hint = "for example `CHINTHE_LOG=debug` or `CHINTHE_LOG=info,chinthe::peers=trace`";
             Failure::new(format!("`{FILTER_VARIABLE}` is invalid: {error}"), hint)
@@ -127,25 +134,48 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
         Format::Journald => {
             background_writer(Journal::open(Path::new(journal::SOCKET)).map_err(|error| {
                 Failure::new(
-                    format!("can't connect to the journal at `{}`: {error}", journal::SOCKET),
+                    format!(
+                        "can't connect to the journal at `{}`: {error}",
+                        journal::SOCKET
+                    ),
                     "check that systemd runs here; `text` and `json` write to standard error",
                 )
             })?)
         }
         Format::Auto | Format::Text | Format::Json => background_writer(io::stderr()),
     };
-    let lines = LineWriter { format, colour, lines };
+    let lines = LineWriter {
+        format,
+        colour,
+        lines,
+    };
     let (layer, events) = LogLayer::new(filter, lines.clone());
     let dropped = layer.dropped.clone();
     let (subscriber, spans) = subscriber(layer);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| {
-        Failure::new("the log was started twice", "this is an error in chinthe, please report it")
+        Failure::new(
+            "the log was started twice",
+            "this is an error in chinthe, please report it",
+        )
     })?;
-    Ok((Log { lines, dropped, spans, _writer: writer }, events))
+    Ok((
+        Log {
+            lines,
+            dropped,
+            spans,
+            _writer: writer,
+        },
+        events,
+    ))
 }
 
 /// The log together with the layer for a collector.
-fn subscriber(layer: LogLayer) -> (impl Subscriber + Send + Sync, reload::Handle<SpanLayer, LogSubscriber>) {
+fn subscriber(
+    layer: LogLayer,
+) -> (
+    impl Subscriber + Send + Sync,
+    reload::Handle<SpanLayer, LogSubscriber>,
+) {
     let (spans, handle) = reload::Layer::new(None);
     // Without the libraries' spans: the exporter's own HTTP client could have some.
     let spans = spans.with_filter(filter_fn(is_own));
@@ -176,7 +206,11 @@ fn with_crate_names(filter: &str) -> String {
 
 /// A writer that never blocks, and the thread that writes for it.
 fn background_writer(to: impl io::Write + Send + 'static) -> (NonBlocking, WorkerGuard) {
-    NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUE_LINES).thread_name("log").finish(to)
+    NonBlockingBuilder::default()
+        .lossy(true)
+        .buffered_lines_limit(QUEUE_LINES)
+        .thread_name("log")
+        .finish(to)
 }
 
 /// The value of an environment variable, unless it is empty.
@@ -202,8 +236,8 @@ impl LineWriter {
         match self.format {
             Format::Journald => journal::entry(record),
             Format::Json => {
-                let mut line =
-                    serde_json::to_vec(&record.document()).expect("text and numbers can be written as JSON");
+                let mut line = serde_json::to_vec(&record.document())
+                    .expect("text and numbers can be written as JSON");
                 line.push(b'\n');
                 line
             }
@@ -224,8 +258,19 @@ struct LogLayer {
 impl LogLayer {
     fn new(filter: EnvFilter, lines: LineWriter) -> (Self, Events) {
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
-        let dropped = Dropped { lines: lines.lines.error_counter(), events: Arc::default() };
-        (Self { filter, lines, events, dropped }, receiver)
+        let dropped = Dropped {
+            lines: lines.lines.error_counter(),
+            events: Arc::default(),
+        };
+        (
+            Self {
+                filter,
+                lines,
+                events,
+                dropped,
+            },
+            receiver,
+        )
     }
 }
 
@@ -244,7 +289,9 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         // Events have the levels `INFO` and above.
-        self.filter.max_level_hint().map(|level| level.max(LevelFilter::INFO))
+        self.filter
+            .max_level_hint()
+            .map(|level| level.max(LevelFilter::INFO))
     }
 
     fn on_event(&self, event: &tracing::Event<'_>, context: Context<'_, S>) {
@@ -258,7 +305,8 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// The event stream needs all events, and the collector needs this program's spans, whatever the log's filter is.
+/// The event stream needs all events, and the collector needs this program's spans, whatever the
+/// log's filter is.
 fn is_always_enabled(metadata: &Metadata<'_>) -> bool {
     metadata.target() == EVENTS || (metadata.is_span() && is_own(metadata))
 }

@@ -29,8 +29,11 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
 };
 
 /// The health checks' metrics, which every node shows unless `metrics.detail` is `aggregate`.
-const HEALTH_CHECKS: [&str; 3] =
-    ["chinthe_backend_up", "chinthe_backend_check_up", "chinthe_backend_disagreement"];
+const HEALTH_CHECKS: [&str; 3] = [
+    "chinthe_backend_up",
+    "chinthe_backend_check_up",
+    "chinthe_backend_disagreement",
+];
 
 /// The metrics of this node. Clones share their counters.
 #[derive(Debug, Clone)]
@@ -52,7 +55,8 @@ impl Metrics {
     pub fn new(config: &Config, config_digest: &str) -> Self {
         let holds = Opts::new("holds", "Not shown under this name.");
         let metrics = Self {
-            holds: IntCounterVec::new(holds, &["vip", "change"]).expect("name and labels are valid"),
+            holds: IntCounterVec::new(holds, &["vip", "change"])
+                .expect("name and labels are valid"),
             counters: Counters::new(),
             process: Arc::new(ProcessCollector::for_self()),
             exemplars: Arc::default(),
@@ -62,17 +66,30 @@ impl Metrics {
             config_digest: String::new(),
         };
         let metrics = metrics.with_config(config, config_digest);
-        metrics.counters.config_last_reload_successful.with([]).set(1.0);
-        metrics.counters.config_loaded.with([]).set(Timestamp::now().as_f64());
+        metrics
+            .counters
+            .config_last_reload_successful
+            .with([])
+            .set(1.0);
+        metrics
+            .counters
+            .config_loaded
+            .with([])
+            .set(Timestamp::now().as_f64());
         metrics
     }
 
-    /// Continues these metrics with another configuration. Series whose names are still configured continue; series of new
-    /// names start at zero.
+    /// Continues these metrics with another configuration. Series whose names are still configured
+    /// continue; series of new names start at zero.
     #[must_use]
     pub fn with_config(&self, config: &Config, config_digest: &str) -> Self {
         let vips: Vec<String> = config.vips.iter().map(|vip| vip.name.clone()).collect();
-        let removed: Vec<String> = self.vips.iter().filter(|vip| !vips.contains(vip)).cloned().collect();
+        let removed: Vec<String> = self
+            .vips
+            .iter()
+            .filter(|vip| !vips.contains(vip))
+            .cloned()
+            .collect();
         self.counters.remove_vips(&removed);
         let mut backends = BTreeMap::new();
         for service in &config.services {
@@ -96,41 +113,84 @@ impl Metrics {
     pub fn reloaded(&self, succeeded: bool) {
         let result = if succeeded { "success" } else { "failure" };
         self.counters.config_reloads.with([result]).inc();
-        self.counters.config_last_reload_successful.with([]).set(succeeded.as_f64());
+        self.counters
+            .config_last_reload_successful
+            .with([])
+            .set(succeeded.as_f64());
         if succeeded {
-            self.counters.config_loaded.with([]).set(Timestamp::now().as_f64());
+            self.counters
+                .config_loaded
+                .with([])
+                .set(Timestamp::now().as_f64());
         }
     }
 
     /// Counts a transition of the VIP called `vip`. For a takeover, `trace` is its trace.
     pub fn transition(&self, vip: &str, transition: &Transition, trace: FailoverTrace) {
-        let Transition { from, to, cause, phases, .. } = transition;
-        self.counters.vip_transitions.with([vip, to.as_str(), cause.as_str()]).inc();
-        for (_, change) in
-            [(to, "acquired"), (from, "released")].iter().filter(|(state, _)| **state == VipState::Active)
+        let Transition {
+            from,
+            to,
+            cause,
+            phases,
+            ..
+        } = transition;
+        self.counters
+            .vip_transitions
+            .with([vip, to.as_str(), cause.as_str()])
+            .inc();
+        for (_, change) in [(to, "acquired"), (from, "released")]
+            .iter()
+            .filter(|(state, _)| **state == VipState::Active)
         {
             self.holds.with_label_values(&[vip, change]).inc();
         }
         if let Some(phases) = phases {
-            for (phase, duration) in
-                [("detect", phases.detect), ("elect", phases.elect), ("assign", phases.assign)]
-            {
+            for (phase, duration) in [
+                ("detect", phases.detect),
+                ("elect", phases.elect),
+                ("assign", phases.assign),
+            ] {
                 self.failover_phase(vip, phase, duration, trace);
             }
         }
     }
 
     /// Records how long a phase of a takeover took.
-    pub fn failover_phase(&self, vip: &str, phase: &'static str, duration: Duration, trace: FailoverTrace) {
-        self.counters.failover_duration.with([vip, phase]).observe(duration.as_secs_f64());
+    pub fn failover_phase(
+        &self,
+        vip: &str,
+        phase: &'static str,
+        duration: Duration,
+        trace: FailoverTrace,
+    ) {
+        self.counters
+            .failover_duration
+            .with([vip, phase])
+            .observe(duration.as_secs_f64());
         let labels = [("vip", vip), ("phase", phase)];
-        self.exemplars.add("chinthe_failover_duration_seconds", &labels, duration, trace);
+        self.exemplars.add(
+            "chinthe_failover_duration_seconds",
+            &labels,
+            duration,
+            trace,
+        );
     }
 
-    /// Marks a connect to a backend of `service` as one of the first after a failover. The proxy has counted it.
-    pub fn connected_after_failover(&self, service: &str, duration: Duration, trace: FailoverTrace) {
+    /// Marks a connect to a backend of `service` as one of the first after a failover. The proxy
+    /// has counted it.
+    pub fn connected_after_failover(
+        &self,
+        service: &str,
+        duration: Duration,
+        trace: FailoverTrace,
+    ) {
         let labels = [("service", service)];
-        self.exemplars.add("chinthe_service_connect_duration_seconds", &labels, duration, trace);
+        self.exemplars.add(
+            "chinthe_service_connect_duration_seconds",
+            &labels,
+            duration,
+            trace,
+        );
     }
 
     /// The counters of a configured backend.
@@ -140,12 +200,15 @@ impl Metrics {
 
     /// Selects the backends whose downtime this daemon counts from now on.
     pub fn set_down(&self, is_down: impl Fn(BackendId) -> bool) {
-        self.backends.iter().for_each(|(id, counters)| counters.set_down(is_down(*id)));
+        self.backends
+            .iter()
+            .for_each(|(id, counters)| counters.set_down(is_down(*id)));
     }
 
     /// All metrics as text, by name.
     pub fn render(&self, format: MetricsFormat, status: &Status) -> String {
-        let holds_vip = status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
+        let holds_vip =
+            status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
         let is_shown = |name: &str| match self.options.detail {
             _ if !name.starts_with("chinthe_backend_") => true,
             Detail::Full => true,
@@ -170,7 +233,10 @@ impl Metrics {
                     family.help(),
                 );
             } else {
-                family.get_metric().iter().for_each(|metric| families.add_collected(family, &[], metric));
+                family
+                    .get_metric()
+                    .iter()
+                    .for_each(|metric| families.add_collected(family, &[], metric));
             }
         }
         families.add(
@@ -180,7 +246,9 @@ impl Metrics {
             "Digest of the configuration in use, equal on nodes with the same configuration; always 1.",
         );
         self.counters.add_to(families, &self.vips);
-        self.backends.values().for_each(|backend| backend.add_to(families));
+        self.backends
+            .values()
+            .for_each(|backend| backend.add_to(families));
         status_metrics::add(families, status);
         if self.options.haproxy_compat {
             haproxy::add(families, status, self, &process);

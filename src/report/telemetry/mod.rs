@@ -10,10 +10,13 @@
 //! To add a metric:
 //!
 //! * Something that the driver counts needs a row in `counters.rs`, and a call like
-//!   `metrics.counters.vip_conflicts.with([vip, "arp"]).inc()` where it happens. For a backend it is a field in `backend_counters.rs`.
-//! * A value of the [`Status`](crate::status::Status) needs a call of `families.add` in `status_metrics.rs`.
-//! * Something that the admin server counts: count it in `admin/context.rs`, pass the total to `Daemon::metrics`, which copies it
-//!   to a new field of `status/counters.rs`, and call `families.add` for that field.
+//!   `metrics.counters.vip_conflicts.with([vip, "arp"]).inc()` where it happens. For a backend it
+//!   is a field in `backend_counters.rs`.
+//! * A value of the [`Status`](crate::status::Status) needs a call of `families.add` in
+//!   `status_metrics.rs`.
+//! * Something that the admin server counts: count it in `admin/context.rs`, pass the total to
+//!   `Daemon::metrics`, which copies it to a new field of `status/counters.rs`, and call
+//!   `families.add` for that field.
 //!
 //! The list in `dashboards/README.md` is generated from the help texts.
 

@@ -1,4 +1,5 @@
-//! A log record as data: the log, the event stream and `chinthe events` show the same [`Record`] in different formats.
+//! A log record as data: the log, the event stream and `chinthe events` show the same [`Record`] in
+//! different formats.
 
 use std::fmt::{self, Write as _};
 
@@ -41,7 +42,11 @@ impl Record {
     pub(super) fn new(event: &Event<'_>) -> Self {
         let mut visitor = FieldVisitor::default();
         event.record(&mut visitor);
-        let text = if event.metadata().target() == EVENTS { Text::Event } else { Text::Message };
+        let text = if event.metadata().target() == EVENTS {
+            Text::Event
+        } else {
+            Text::Message
+        };
         Self {
             at: Timestamp::now(),
             level: *event.metadata().level(),
@@ -50,8 +55,8 @@ impl Record {
         }
     }
 
-    /// As a JSON object: `timestamp`, `level`, `event` or `message`, and the fields. Timestamps are in UTC and have
-    /// microseconds, so that they can be sorted as text.
+    /// As a JSON object: `timestamp`, `level`, `event` or `message`, and the fields. Timestamps are
+    /// in UTC and have microseconds, so that they can be sorted as text.
     pub fn document(&self) -> Map<String, Value> {
         let (key, text) = match &self.text {
             Text::Event(name) => (EVENT, name),
@@ -74,19 +79,31 @@ impl Record {
         let at = take(TIMESTAMP)?.parse().ok()?;
         let level = take(LEVEL)?.parse().ok()?;
         let text = Text::Event(take(EVENT)?);
-        Some(Self { at, level, text, fields: document })
+        Some(Self {
+            at,
+            level,
+            text,
+            fields: document,
+        })
     }
 
     /// A record of the level `INFO`.
     pub fn message(text: impl Into<String>, fields: Map<String, Value>) -> Self {
-        Self { at: Timestamp::now(), level: Level::INFO, text: Text::Message(text.into()), fields }
+        Self {
+            at: Timestamp::now(),
+            level: Level::INFO,
+            text: Text::Message(text.into()),
+            fields,
+        }
     }
 
-    /// The sentence of an event, the text, and `name=value` for each field, without time and level. Strings are in quotes.
+    /// The sentence of an event, the text, and `name=value` for each field, without time and level.
+    /// Strings are in quotes.
     pub(super) fn summary(&self) -> String {
         let (Text::Event(text) | Text::Message(text)) = &self.text;
-        let event =
-            VOCABULARY.iter().find(|known| matches!(&self.text, Text::Event(name) if name == known.name));
+        let event = VOCABULARY
+            .iter()
+            .find(|known| matches!(&self.text, Text::Event(name) if name == known.name));
         let sentence = event.map(|event| event.sentence(&self.fields).replace('`', "") + " ");
         let mut summary = sentence.unwrap_or_default() + text;
         for (name, value) in &self.fields {
@@ -110,7 +127,10 @@ impl Record {
             Level::DEBUG => "34",
             Level::TRACE => "35",
         };
-        format!("\x1b[2m{:.6}\x1b[0m \x1b[{code}m{level:>5}\x1b[0m {summary}", self.at)
+        format!(
+            "\x1b[2m{:.6}\x1b[0m \x1b[{code}m{level:>5}\x1b[0m {summary}",
+            self.at
+        )
     }
 }
 
@@ -201,7 +221,11 @@ mod tests {
             r#"{"timestamp":"2026-11-22T17:38:12Z","level":"LOUD","event":"a"}"#,
             r#"{"timestamp":"2026-11-22T17:38:12Z","level":"INFO","event":5}"#,
         ] {
-            assert_eq!(Record::read(serde_json::from_str(document).expect("JSON")), None, "{document}");
+            assert_eq!(
+                Record::read(serde_json::from_str(document).expect("JSON")),
+                None,
+                "{document}"
+            );
         }
     }
 }

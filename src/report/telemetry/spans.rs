@@ -1,4 +1,5 @@
-//! Traces of failovers for an OpenTelemetry collector. Each failover is one trace, with spans from several nodes:
+//! Traces of failovers for an OpenTelemetry collector. Each failover is one trace, with spans from
+//! several nodes:
 //!
 //! ```text
 //!   failover            new holder: from the old holder's last message to the first announcement
@@ -11,12 +12,13 @@
 //!   └─ observe          every other node: from the old holder's last message to the new holder's first one
 //! ```
 //!
-//! All nodes derive the same ids ([`FailoverTrace`]), so they need no message for that. Durations are measured with the
-//! monotonic clock. The start of a span is a time of the wall clock, which can differ between nodes.
+//! All nodes derive the same ids ([`FailoverTrace`]), so they need no message for that. Durations
+//! are measured with the monotonic clock. The start of a span is a time of the wall clock, which
+//! can differ between nodes.
 //!
 //! Spans of `tracing` go to the same collector: an operator's change, a stop. Tracing is off unless
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is set. The exporter has a bounded queue and a
-//! thread of its own, so that a slow collector never blocks the daemon.
+//! `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is set. The exporter has a
+//! bounded queue and a thread of its own, so that a slow collector never blocks the daemon.
 
 mod export;
 
@@ -24,8 +26,8 @@ use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
 use opentelemetry::trace::{
-    Span as _, SpanBuilder, SpanContext, SpanId, SpanKind, TraceContextExt, TraceFlags, TraceId, TraceState,
-    Tracer, TracerProvider,
+    Span as _, SpanBuilder, SpanContext, SpanId, SpanKind, TraceContextExt, TraceFlags, TraceId,
+    TraceState, Tracer, TracerProvider,
 };
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{SpanExporter, WithHttpConfig};
@@ -44,7 +46,10 @@ use chinthe_config::Failure;
 use chinthe_core::Transition;
 
 /// Either variable turns tracing on.
-const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const ENDPOINTS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+    "OTEL_EXPORTER_OTLP_ENDPOINT",
+];
 /// `true` turns tracing off.
 const DISABLED: &str = "OTEL_SDK_DISABLED";
 /// The service's name, unless `OTEL_SERVICE_NAME` or `OTEL_RESOURCE_ATTRIBUTES` sets another one.
@@ -76,10 +81,12 @@ pub struct Takeover<'a> {
 }
 
 impl Tracing {
-    /// Reads the environment variables. `None` if they do not turn tracing on. `cluster` and `node` are the names of this
-    /// node's cluster and of this node.
+    /// Reads the environment variables. `None` if they do not turn tracing on. `cluster` and `node`
+    /// are the names of this node's cluster and of this node.
     pub fn from_environment(cluster: &str, node: &str) -> Result<Option<Self>, Failure> {
-        let Some((name, endpoint)) = ENDPOINTS.into_iter().find_map(|name| Some((name, variable(name)?)))
+        let Some((name, endpoint)) = ENDPOINTS
+            .into_iter()
+            .find_map(|name| Some((name, variable(name)?)))
         else {
             return Ok(None);
         };
@@ -88,34 +95,58 @@ impl Tracing {
         }
         if endpoint.trim_start().starts_with("https:") {
             let message = format!("`{name}`: `https://` is not supported, use `http://`");
-            return Err(Failure::new(message, "run a collector on this host that forwards the traces"));
+            return Err(Failure::new(
+                message,
+                "run a collector on this host that forwards the traces",
+            ));
         }
-        let exporter =
-            SpanExporter::builder().with_http().with_http_client(BlockingClient::default()).build();
-        let hint =
-            "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces";
-        let exporter =
-            exporter.map_err(|error| Failure::new(format!("can't set up tracing: {error}"), hint))?;
+        let exporter = SpanExporter::builder()
+            .with_http()
+            .with_http_client(BlockingClient::default())
+            .build();
+        let hint = "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces";
+        let exporter = exporter
+            .map_err(|error| Failure::new(format!("can't set up tracing: {error}"), hint))?;
         let counters = SpanCounters::default();
         let provider = SdkTracerProvider::builder()
             .with_span_processor(counters.clone())
-            .with_batch_exporter(CountingExporter { exporter, counters: counters.clone() });
+            .with_batch_exporter(CountingExporter {
+                exporter,
+                counters: counters.clone(),
+            });
         let has_name = variable("OTEL_SERVICE_NAME").is_some()
-            || variable("OTEL_RESOURCE_ATTRIBUTES").is_some_and(|all| all.contains("service.name="));
+            || variable("OTEL_RESOURCE_ATTRIBUTES")
+                .is_some_and(|all| all.contains("service.name="));
         let resource = Resource::builder().with_attributes([
             KeyValue::new("service.namespace", cluster.to_owned()),
             KeyValue::new("service.instance.id", node.to_owned()),
             KeyValue::new("service.version", VERSION),
         ]);
-        let resource = if has_name { resource } else { resource.with_service_name(SERVICE) };
-        let provider = provider.with_resource(resource.build()).with_id_generator(Ids).build();
-        Ok(Some(Self { counters, ..Self::new(provider, cluster, node) }))
+        let resource = if has_name {
+            resource
+        } else {
+            resource.with_service_name(SERVICE)
+        };
+        let provider = provider
+            .with_resource(resource.build())
+            .with_id_generator(Ids)
+            .build();
+        Ok(Some(Self {
+            counters,
+            ..Self::new(provider, cluster, node)
+        }))
     }
 
     pub(super) fn new(provider: SdkTracerProvider, cluster: &str, node: &str) -> Self {
         let tracer = provider.tracer(SERVICE);
         let (cluster, node) = (cluster.to_owned(), node.to_owned());
-        Self { provider, tracer, counters: SpanCounters::default(), cluster, node }
+        Self {
+            provider,
+            tracer,
+            counters: SpanCounters::default(),
+            cluster,
+            node,
+        }
     }
 
     /// How many spans have ended, and how many of them a collector has accepted.
@@ -135,18 +166,29 @@ impl Tracing {
             .with_tracked_inactivity(false)
     }
 
-    /// This node has just announced a VIP that it took over. `announce` is the time from the kernel's acknowledgement of
-    /// the address to the announcement.
+    /// This node has just announced a VIP that it took over. `announce` is the time from the
+    /// kernel's acknowledgement of the address to the announcement.
     pub fn failover(&self, takeover: &Takeover<'_>, transition: &Transition, announce: Duration) {
-        let Some(phases) = transition.phases else { return };
+        let Some(phases) = transition.phases else {
+            return;
+        };
         let trace = FailoverTrace::of(&self.cluster, takeover.vip, takeover.term);
-        let (end, total) = (SystemTime::now(), phases.detect + phases.elect + phases.assign + announce);
+        let (end, total) = (
+            SystemTime::now(),
+            phases.detect + phases.elect + phases.assign + announce,
+        );
         let attributes = [
             KeyValue::new("chinthe.cause", transition.cause.as_str()),
             KeyValue::new("chinthe.priority", i64::from(transition.priority)),
         ];
         ROOT.set(Some(trace));
-        self.span("failover", takeover, &Context::new(), (end, total), &attributes);
+        self.span(
+            "failover",
+            takeover,
+            &Context::new(),
+            (end, total),
+            &attributes,
+        );
         ROOT.set(None);
         let mut start = end - total;
         for (name, duration) in [
@@ -155,7 +197,13 @@ impl Tracing {
             ("assign", phases.assign),
             ("announce", announce),
         ] {
-            self.span(name, takeover, &parent(trace), (start + duration, duration), &[]);
+            self.span(
+                name,
+                takeover,
+                &parent(trace),
+                (start + duration, duration),
+                &[],
+            );
             start += duration;
         }
     }
@@ -171,12 +219,14 @@ impl Tracing {
         self.child("release", takeover, duration, &[cause]);
     }
 
-    /// This node has just seen that another node took the VIP over, `duration` after the old holder's last message.
+    /// This node has just seen that another node took the VIP over, `duration` after the old
+    /// holder's last message.
     pub fn observe(&self, takeover: &Takeover<'_>, duration: Duration) {
         self.child("observe", takeover, duration, &[]);
     }
 
-    /// Delivers the waiting spans, for two seconds at most. Must be called after this node has released all VIPs.
+    /// Delivers the waiting spans, for two seconds at most. Must be called after this node has
+    /// released all VIPs.
     pub fn finish(self) {
         // Fails if the collector does not answer in time. The spans are lost then.
         let _ = self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
@@ -191,7 +241,13 @@ impl Tracing {
         attributes: &[KeyValue],
     ) {
         let trace = FailoverTrace::of(&self.cluster, takeover.vip, takeover.term);
-        self.span(name, takeover, &parent(trace), (SystemTime::now(), duration), attributes);
+        self.span(
+            name,
+            takeover,
+            &parent(trace),
+            (SystemTime::now(), duration),
+            attributes,
+        );
     }
 
     fn span(
@@ -220,7 +276,9 @@ impl Tracing {
             .with_kind(SpanKind::Internal)
             .with_start_time(end - duration)
             .with_attributes(attributes);
-        self.tracer.build_with_context(builder, parent).end_with_timestamp(end);
+        self.tracer
+            .build_with_context(builder, parent)
+            .end_with_timestamp(end);
     }
 }
 
@@ -240,17 +298,24 @@ fn parent(trace: FailoverTrace) -> Context {
 struct Ids;
 
 thread_local! {
-    /// The ids of the root span that this thread creates now. OpenTelemetry has no parameter for them.
+    /// The ids of the root span that this thread creates now. OpenTelemetry has no parameter for
+    /// them.
     static ROOT: Cell<Option<FailoverTrace>> = const { Cell::new(None) };
 }
 
 impl IdGenerator for Ids {
     fn new_trace_id(&self) -> TraceId {
-        ROOT.get().map_or_else(|| RandomIdGenerator::default().new_trace_id(), |root| root.trace)
+        ROOT.get().map_or_else(
+            || RandomIdGenerator::default().new_trace_id(),
+            |root| root.trace,
+        )
     }
 
     fn new_span_id(&self) -> SpanId {
-        ROOT.get().map_or_else(|| RandomIdGenerator::default().new_span_id(), |root| root.root)
+        ROOT.get().map_or_else(
+            || RandomIdGenerator::default().new_span_id(),
+            |root| root.root,
+        )
     }
 }
 

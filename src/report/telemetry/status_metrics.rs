@@ -23,30 +23,57 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status) {
     }
 }
 
-#[rustfmt::skip]
 fn add_node(families: &mut Families<'_>, status: &Status) {
     let own = status.own_member();
-    let role = if own.is_some_and(|own| own.witness) { "witness" } else { "member" };
+    let role = if own.is_some_and(|own| own.witness) {
+        "witness"
+    } else {
+        "member"
+    };
     let admin = own.and_then(|own| own.admin).unwrap_or_default();
 
-    families.add("chinthe_build_info", &[("version", VERSION), ("revision", REVISION)], 1,
-        "Version and source revision of this binary; always 1.");
-    families.add("chinthe_node_info", &[("role", role)], 1,
-        "Role of this node: a member can hold VIPs, a witness only votes; always 1.");
+    families.add(
+        "chinthe_build_info",
+        &[("version", VERSION), ("revision", REVISION)],
+        1,
+        "Version and source revision of this binary; always 1.",
+    );
+    families.add(
+        "chinthe_node_info",
+        &[("role", role)],
+        1,
+        "Role of this node: a member can hold VIPs, a witness only votes; always 1.",
+    );
     families.add("chinthe_ready", &[], status.ready,
         "Whether this node can serve: it listens, has checked all backends and has received its peers' state.");
     for &state in AdminState::VARIANTS {
-        families.add("chinthe_node_admin_state", &[("state", state.as_str())], state == admin,
-            "State that operators have set for this node: 1 for the current one, 0 for the others.");
+        families.add(
+            "chinthe_node_admin_state",
+            &[("state", state.as_str())],
+            state == admin,
+            "State that operators have set for this node: 1 for the current one, 0 for the others.",
+        );
     }
     for kind in ProblemKind::ALL {
-        let found = status.problems.iter().filter(|problem| problem.kind == kind).count();
-        families.add("chinthe_problems", &[("kind", kind.as_str())], found,
-            "Problems that this node sees, by kind. `chinthe status` describes each.");
+        let found = status
+            .problems
+            .iter()
+            .filter(|problem| problem.kind == kind)
+            .count();
+        families.add(
+            "chinthe_problems",
+            &[("kind", kind.as_str())],
+            found,
+            "Problems that this node sees, by kind. `chinthe status` describes each.",
+        );
     }
     for check in &status.checks {
-        families.add("chinthe_check_up", &[("check", &check.name)], check.health == Verdict::Up,
-            "Whether the command of a `[[check]]` succeeds.");
+        families.add(
+            "chinthe_check_up",
+            &[("check", &check.name)],
+            check.health == Verdict::Up,
+            "Whether the command of a `[[check]]` succeeds.",
+        );
     }
     families.add("chinthe_proxy_connections_limit", &[], status.proxy.connections_limit,
         "Clients' connections that may be open at once, over all services. Further clients wait in the kernel.");
@@ -62,63 +89,117 @@ fn add_node(families: &mut Families<'_>, status: &Status) {
         "Changes of connections that another node has not confirmed. If this node died now, these connections would end.");
 
     let daemon = &status.daemon;
-    families.add("chinthe_log_lines_dropped_total", &[], daemon.log_lines_dropped,
-        "Log lines dropped because standard error was blocked.");
-    families.add("chinthe_events_dropped_total", &[], daemon.events_dropped,
-        "Events that are missing in the event stream because its queue was full.");
-    for (stage, spans) in [("ended", daemon.spans_ended), ("delivered", daemon.spans_delivered)] {
-        families.add("chinthe_trace_spans_total", &[("stage", stage)], spans,
-            "Trace spans that have ended, and those of them that a collector has accepted.");
+    families.add(
+        "chinthe_log_lines_dropped_total",
+        &[],
+        daemon.log_lines_dropped,
+        "Log lines dropped because standard error was blocked.",
+    );
+    families.add(
+        "chinthe_events_dropped_total",
+        &[],
+        daemon.events_dropped,
+        "Events that are missing in the event stream because its queue was full.",
+    );
+    for (stage, spans) in [
+        ("ended", daemon.spans_ended),
+        ("delivered", daemon.spans_delivered),
+    ] {
+        families.add(
+            "chinthe_trace_spans_total",
+            &[("stage", stage)],
+            spans,
+            "Trace spans that have ended, and those of them that a collector has accepted.",
+        );
     }
     for (path, code, requests) in &daemon.admin_requests {
-        families.add("chinthe_admin_requests_total", &[("path", path), ("code", &code.to_string())], *requests,
-            "Requests that this node's admin server has answered, by path and HTTP status code.");
+        families.add(
+            "chinthe_admin_requests_total",
+            &[("path", path), ("code", &code.to_string())],
+            *requests,
+            "Requests that this node's admin server has answered, by path and HTTP status code.",
+        );
     }
 }
 
-#[rustfmt::skip]
 fn add_cluster(families: &mut Families<'_>, status: &Status) {
     for &state in MemberState::VARIANTS {
-        let members = status.members.iter().filter(|member| member.state == state).count();
-        families.add("chinthe_cluster_members", &[("state", state.as_str())], members,
-            "Members of the cluster by state, as seen from this node, itself included.");
+        let members = status
+            .members
+            .iter()
+            .filter(|member| member.state == state)
+            .count();
+        families.add(
+            "chinthe_cluster_members",
+            &[("state", state.as_str())],
+            members,
+            "Members of the cluster by state, as seen from this node, itself included.",
+        );
     }
-    families.add("chinthe_cluster_expected_members", &[], status.expected_members,
-        "Members that the configuration expects: `expected_nodes`, else the number of named nodes.");
+    families.add(
+        "chinthe_cluster_expected_members",
+        &[],
+        status.expected_members,
+        "Members that the configuration expects: `expected_nodes`, else the number of named nodes.",
+    );
     for (member, is_up) in &status.nodes_up {
         families.add("chinthe_member_up", &[("member", member)], *is_up,
             "Whether a node that should run is alive. No series after a clean stop, or after its removal from the configuration.");
     }
     for member in &status.members {
         if let Some(last_seen) = member.last_seen {
-            families.add("chinthe_member_last_heard_timestamp_seconds", &[("member", &member.name)], last_seen,
-                "When this node last received a message from another member, to within a second.");
+            families.add(
+                "chinthe_member_last_heard_timestamp_seconds",
+                &[("member", &member.name)],
+                last_seen,
+                "When this node last received a message from another member, to within a second.",
+            );
         }
     }
     let [expected, needed, present] = status.majority.as_ref().map_or([0; 3], |majority| {
         [majority.expected_nodes, majority.needed, majority.present]
     });
-    for (kind, nodes) in [("expected", expected), ("needed", needed), ("present", present)] {
+    for (kind, nodes) in [
+        ("expected", expected),
+        ("needed", needed),
+        ("present", present),
+    ] {
         families.add("chinthe_quorum_nodes", &[("kind", kind)], nodes,
             "Nodes that are expected, needed to hold a VIP, and present as seen from this node; 0 without a quorum.");
     }
 }
 
-#[rustfmt::skip]
 fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
     let name = ("vip", vip.name.as_str());
 
-    families.add("chinthe_vip_active", &[name], vip.state == VipState::Active, "Whether this node holds the VIP.");
+    families.add(
+        "chinthe_vip_active",
+        &[name],
+        vip.state == VipState::Active,
+        "Whether this node holds the VIP.",
+    );
     families.add("chinthe_vip_share", &[name], vip.share_of(node),
         "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.");
-    families.add("chinthe_vip_eligible", &[name], vip.state != VipState::Initialize,
-        "Whether this node holds the VIP or could hold it.");
-    families.add("chinthe_vip_address_present", &[name], vip.address_present,
-        "Whether the kernel has all of the VIP's addresses on this node.");
+    families.add(
+        "chinthe_vip_eligible",
+        &[name],
+        vip.state != VipState::Initialize,
+        "Whether this node holds the VIP or could hold it.",
+    );
+    families.add(
+        "chinthe_vip_address_present",
+        &[name],
+        vip.address_present,
+        "Whether the kernel has all of the VIP's addresses on this node.",
+    );
     families.add("chinthe_vip_draining", &[name], vip.draining_connections.is_some(),
         "Whether this node keeps the VIP's addresses, hidden from the network, for connections from before a planned move.");
-    families.add("chinthe_vip_draining_connections", &[name], vip.draining_connections.unwrap_or(0),
-        "Open connections that continue on this node although another one holds the VIP now.");
+    families.add(
+        "chinthe_vip_draining_connections",
+        &[name],
+        vip.draining_connections.unwrap_or(0),
+        "Open connections that continue on this node although another one holds the VIP now.",
+    );
     if let Some(holder) = &vip.holder {
         families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
             "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
@@ -127,10 +208,22 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
         families.add("chinthe_vip_path_up", &[name, ("service", service)], *works,
             "Whether this node reaches the service through the VIP. Only the nodes that check the VIP have a series.");
     }
-    families.add("chinthe_vip_term", &[name], vip.term, "Number of the VIP's latest election that this node knows of.");
-    families.add("chinthe_vip_last_transition_timestamp_seconds", &[name], vip.since,
-        "When the VIP's state on this node last changed, or the daemon started.");
-    for (kind, priority) in [("base", vip.base_priority), ("effective", vip.effective_priority)] {
+    families.add(
+        "chinthe_vip_term",
+        &[name],
+        vip.term,
+        "Number of the VIP's latest election that this node knows of.",
+    );
+    families.add(
+        "chinthe_vip_last_transition_timestamp_seconds",
+        &[name],
+        vip.since,
+        "When the VIP's state on this node last changed, or the daemon started.",
+    );
+    for (kind, priority) in [
+        ("base", vip.base_priority),
+        ("effective", vip.effective_priority),
+    ] {
         families.add("chinthe_vip_priority", &[name, ("kind", kind)], priority,
             "This node's priority for the VIP: as configured (base) and with all weights (effective).");
     }
@@ -139,48 +232,93 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
         families.add("chinthe_vip_track_weight", &labels, track.weight,
             "What a tracked service or check adds to this node's priority; 0 if it only decides on eligibility.");
     }
-    families.add("chinthe_vip_grants", &[name], vip.grants.as_ref().map_or(0, |grants| grants.granted_by.len()),
-        "Members that grant the VIP to this node, itself included; 0 without a quorum.");
-    families.add("chinthe_vip_damped_members", &[name], vip.damped.len(),
-        "Members to which this node does not hand the VIP back yet (failback damping).");
+    families.add(
+        "chinthe_vip_grants",
+        &[name],
+        vip.grants
+            .as_ref()
+            .map_or(0, |grants| grants.granted_by.len()),
+        "Members that grant the VIP to this node, itself included; 0 without a quorum.",
+    );
+    families.add(
+        "chinthe_vip_damped_members",
+        &[name],
+        vip.damped.len(),
+        "Members to which this node does not hand the VIP back yet (failback damping).",
+    );
 }
 
-#[rustfmt::skip]
 fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64) {
     let name = ("service", service.name.as_str());
     let traffic = &service.traffic;
 
-    families.add("chinthe_service_up", &[name], service.up,
-        "Whether this node can serve it: it listens, and a backend is usable.");
+    families.add(
+        "chinthe_service_up",
+        &[name],
+        service.up,
+        "Whether this node can serve it: it listens, and a backend is usable.",
+    );
     let is_served = service.backends.iter().any(|backend| backend.usable);
     for state in ["unknown", "up", "down", "unavailable", "drain", "maint"] {
-        let backends = service.backends.iter().filter(|backend| state_of(backend, is_served) == state).count();
+        let backends = service
+            .backends
+            .iter()
+            .filter(|backend| state_of(backend, is_served) == state)
+            .count();
         families.add("chinthe_service_backends", &[name, ("state", state)], backends,
             "The service's backends by state, as seen from this node. An operator's drain or maint has precedence. \
              Unavailable ones have another role than a check with `tests_role` asks for, while another one serves.");
     }
-    families.add("chinthe_service_connections_total", &[name], service.connections_total.unwrap_or(0),
-        "Connections accepted from clients.");
-    families.add("chinthe_service_connections_active", &[name], service.connections_active,
-        "Connections of clients that are open.");
+    families.add(
+        "chinthe_service_connections_total",
+        &[name],
+        service.connections_total.unwrap_or(0),
+        "Connections accepted from clients.",
+    );
+    families.add(
+        "chinthe_service_connections_active",
+        &[name],
+        service.connections_active,
+        "Connections of clients that are open.",
+    );
     families.add("chinthe_service_connections_waiting", &[name], traffic.waiting,
         "Connections of clients that wait for a usable backend. They are also in `connections_active`.");
     families.add("chinthe_service_connections_limit", &[name], service.connections_limit.unwrap_or(shared_limit),
         "Connections of clients that may be open: the service's own limit, else the limit shared by all services.");
     for (reason, connections) in &traffic.rejected {
-        families.add("chinthe_service_connections_rejected_total", &[name, ("reason", reason)], *connections,
-            "Connections of clients that were closed without a backend, by reason.");
+        families.add(
+            "chinthe_service_connections_rejected_total",
+            &[name, ("reason", reason)],
+            *connections,
+            "Connections of clients that were closed without a backend, by reason.",
+        );
     }
     for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
-        families.add("chinthe_service_bytes_total", &[name, ("direction", direction)], bytes,
-            "Bytes relayed from clients (in) and to them (out).");
+        families.add(
+            "chinthe_service_bytes_total",
+            &[name, ("direction", direction)],
+            bytes,
+            "Bytes relayed from clients (in) and to them (out).",
+        );
     }
-    families.add("chinthe_service_connect_retries_total", &[name], traffic.connect_retries,
-        "Attempts to connect a client to another backend after the first one failed or was slow.");
-    families.add_durations("chinthe_service_connect_duration_seconds", &[name], &traffic.connect_durations,
-        "Duration of successful attempts to connect to a backend.");
-    families.add_durations("chinthe_service_connection_duration_seconds", &[name], &traffic.connection_durations,
-        "Duration of connections that had a backend, counted when they end.");
+    families.add(
+        "chinthe_service_connect_retries_total",
+        &[name],
+        traffic.connect_retries,
+        "Attempts to connect a client to another backend after the first one failed or was slow.",
+    );
+    families.add_durations(
+        "chinthe_service_connect_duration_seconds",
+        &[name],
+        &traffic.connect_durations,
+        "Duration of successful attempts to connect to a backend.",
+    );
+    families.add_durations(
+        "chinthe_service_connection_duration_seconds",
+        &[name],
+        &traffic.connection_durations,
+        "Duration of connections that had a backend, counted when they end.",
+    );
     if service.is_relayed {
         families.add_durations("chinthe_service_first_byte_seconds", &[name], &traffic.first_bytes,
             "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
@@ -195,51 +333,103 @@ fn state_of(backend: &Backend, is_served: bool) -> &'static str {
     }
 }
 
-#[rustfmt::skip]
 fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend) {
     let name = [("service", &*service.name), ("backend", &backend.name)];
     let with = |label, value| [name[0], name[1], (label, value)];
     let traffic = &backend.traffic;
 
-    families.add("chinthe_backend_up", &name, backend.usable, "Whether new connections go to the backend.");
-    families.add("chinthe_backend_check_up", &name, backend.health == Verdict::Up,
-        "Whether the backend is up according to this node's own health checks.");
+    families.add(
+        "chinthe_backend_up",
+        &name,
+        backend.usable,
+        "Whether new connections go to the backend.",
+    );
+    families.add(
+        "chinthe_backend_check_up",
+        &name,
+        backend.health == Verdict::Up,
+        "Whether the backend is up according to this node's own health checks.",
+    );
     families.add("chinthe_backend_unavailable", &name, backend.has_other_role,
         "Whether the backend is down only because it has another role than a check with `tests_role` asks for.");
-    families.add("chinthe_backend_disagreement", &name, backend.is_disputed(),
-        "Whether this node's own verdict differs from that of the majority of the members.");
+    families.add(
+        "chinthe_backend_disagreement",
+        &name,
+        backend.is_disputed(),
+        "Whether this node's own verdict differs from that of the majority of the members.",
+    );
     for &state in AdminState::VARIANTS {
         families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
             "State that operators have set for the backend: 1 for the current one, 0 for the others.");
     }
     for &verdict in Verdict::VARIANTS {
-        let members = backend.views.values().filter(|view| **view == verdict).count();
-        families.add("chinthe_backend_views", &with("verdict", verdict.as_str()), members,
-            "Members by their verdict on the backend, this node included.");
+        let members = backend
+            .views
+            .values()
+            .filter(|view| **view == verdict)
+            .count();
+        families.add(
+            "chinthe_backend_views",
+            &with("verdict", verdict.as_str()),
+            members,
+            "Members by their verdict on the backend, this node included.",
+        );
     }
-    families.add("chinthe_backend_weight", &name, backend.weight,
-        "The backend's share of new connections, relative to the other backends' weights.");
-    families.add("chinthe_backend_connections_total", &name, backend.connections_total.unwrap_or(0),
-        "Connections established to the backend.");
-    families.add("chinthe_backend_connections_active", &name, backend.connections_active,
-        "Connections open to the backend.");
+    families.add(
+        "chinthe_backend_weight",
+        &name,
+        backend.weight,
+        "The backend's share of new connections, relative to the other backends' weights.",
+    );
+    families.add(
+        "chinthe_backend_connections_total",
+        &name,
+        backend.connections_total.unwrap_or(0),
+        "Connections established to the backend.",
+    );
+    families.add(
+        "chinthe_backend_connections_active",
+        &name,
+        backend.connections_active,
+        "Connections open to the backend.",
+    );
     for (reason, attempts) in &traffic.connect_failures {
-        families.add("chinthe_backend_connect_failures_total", &with("reason", reason), *attempts,
-            "Attempts to connect to the backend that failed, by reason.");
+        families.add(
+            "chinthe_backend_connect_failures_total",
+            &with("reason", reason),
+            *attempts,
+            "Attempts to connect to the backend that failed, by reason.",
+        );
     }
     for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
-        families.add("chinthe_backend_bytes_total", &with("direction", direction), bytes,
-            "Bytes relayed from clients to the backend (in) and back (out).");
+        families.add(
+            "chinthe_backend_bytes_total",
+            &with("direction", direction),
+            bytes,
+            "Bytes relayed from clients to the backend (in) and back (out).",
+        );
     }
     if !service.is_relayed {
         return;
     }
     for (end, connections) in &traffic.ends {
-        families.add("chinthe_backend_connections_closed_total", &with("end", end), *connections,
-            "Proxied TCP connections to the backend that have ended, by how they ended.");
+        families.add(
+            "chinthe_backend_connections_closed_total",
+            &with("end", end),
+            *connections,
+            "Proxied TCP connections to the backend that have ended, by how they ended.",
+        );
     }
     let sum = Duration::from_micros(traffic.reply_microseconds);
-    let first_bytes = Durations { bounds: &[], buckets: vec![traffic.replies], sum };
-    families.add_durations("chinthe_backend_first_byte_seconds", &name, &first_bytes,
-        "Time to the backend's first byte, as a sum and a count. The service has the buckets.");
+    let first_bytes = Durations {
+        bounds: &[],
+        buckets: vec![traffic.replies],
+        sum,
+    };
+    families.add_durations(
+        "chinthe_backend_first_byte_seconds",
+        &name,
+        &first_bytes,
+        "Time to the backend's first byte, as a sum and a count. The service has the buckets.",
+    );
 }

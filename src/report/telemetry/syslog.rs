@@ -19,15 +19,26 @@ pub struct Syslog {
 impl Syslog {
     /// `node` is the host name in the messages.
     pub fn new(server: SocketAddr, facility: Facility, node: &str) -> io::Result<Self> {
-        let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any = if server.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
         socket.set_nonblocking(true)?;
-        Ok(Self { socket, server, facility, node: node.to_owned() })
+        Ok(Self {
+            socket,
+            server,
+            facility,
+            node: node.to_owned(),
+        })
     }
 
     /// Never blocks. An unreachable server gets nothing.
     pub fn send(&self, record: &Record) {
-        let _ = self.socket.send_to(self.message(record).as_bytes(), self.server);
+        let _ = self
+            .socket
+            .send_to(self.message(record).as_bytes(), self.server);
     }
 
     /// The message format of RFC 5424 section 6, without structured data.
@@ -54,9 +65,16 @@ mod tests {
     #[test]
     fn a_record_reaches_the_server_in_the_format_of_rfc_5424() {
         let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
-        let syslog =
-            Syslog::new(server.local_addr().expect("an address"), Facility(18), "ha1").expect("a socket");
-        let mut record = Record::message("connection", Map::from_iter([("retries".to_owned(), 1.into())]));
+        let syslog = Syslog::new(
+            server.local_addr().expect("an address"),
+            Facility(18),
+            "ha1",
+        )
+        .expect("a socket");
+        let mut record = Record::message(
+            "connection",
+            Map::from_iter([("retries".to_owned(), 1.into())]),
+        );
         record.at = "2026-12-23T04:05:06.5Z".parse().expect("a time");
         syslog.send(&record);
         let mut message = [0; 200];

@@ -1,6 +1,7 @@
 //! The ids of a failover's trace.
 //!
-//! All nodes derive the same ids from the names of cluster and VIP and from the term, so they need no message for that.
+//! All nodes derive the same ids from the names of cluster and VIP and from the term, so they need
+//! no message for that.
 
 use opentelemetry::trace::{SpanId, TraceId};
 
@@ -22,7 +23,9 @@ impl FailoverTrace {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         for name in [cluster, vip] {
             // With the length, so that no two pairs of names are the same text.
-            hasher.update(&(name.len() as u64).to_be_bytes()).update(name.as_bytes());
+            hasher
+                .update(&(name.len() as u64).to_be_bytes())
+                .update(name.as_bytes());
         }
         let hash = hasher.update(&term.to_be_bytes()).finalize();
         let bytes = hash.as_bytes();
@@ -32,10 +35,14 @@ impl FailoverTrace {
         // Zero is not a valid id.
         trace[15] |= u8::from(trace == [0; 16]);
         root[7] |= u8::from(root == [0; 8]);
-        Self { trace: TraceId::from_bytes(trace), root: SpanId::from_bytes(root) }
+        Self {
+            trace: TraceId::from_bytes(trace),
+            root: SpanId::from_bytes(root),
+        }
     }
 
-    /// The value of a `traceparent` header, W3C Trace Context 1 section 3.2, with the flag "sampled".
+    /// The value of a `traceparent` header, W3C Trace Context 1 section 3.2, with the flag
+    /// "sampled".
     pub fn traceparent(&self) -> String {
         format!("00-{}-{}-01", self.trace, self.root)
     }
@@ -55,6 +62,9 @@ mod tests {
 
     #[test]
     fn a_traceparent_has_the_length_of_the_standard() {
-        assert_eq!(FailoverTrace::of("myweb", "vi_1", 4).traceparent().len(), 55);
+        assert_eq!(
+            FailoverTrace::of("myweb", "vi_1", 4).traceparent().len(),
+            55
+        );
     }
 }

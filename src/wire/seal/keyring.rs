@@ -7,14 +7,14 @@ use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, MAX_DATAGRAM, OVERHEAD, Route, SENDER, VERSION,
-    nonce, parts, sender_of,
+    CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, MAX_DATAGRAM, OVERHEAD, Route, SENDER,
+    VERSION, nonce, parts, sender_of,
 };
 use crate::secret_id;
 use chinthe_core::{Incarnation, MemberId};
 
-/// The cluster's secrets, from which all keys are derived. All clones have the same ones, also after
-/// [`replace`](Self::replace).
+/// The cluster's secrets, from which all keys are derived. All clones have the same ones, also
+/// after [`replace`](Self::replace).
 #[derive(Clone)]
 pub struct Keyring {
     secrets: Arc<RwLock<Secrets>>,
@@ -55,8 +55,8 @@ impl Keyring {
         }
     }
 
-    /// Seals with the first of these secrets from now on, and accepts all. The one that has sealed until now stays accepted until the
-    /// next call. Returns whether another secret seals now.
+    /// Seals with the first of these secrets from now on, and accepts all. The one that has sealed
+    /// until now stays accepted until the next call. Returns whether another secret seals now.
     pub fn replace<'s>(&self, secrets: impl IntoIterator<Item = &'s [u8]>) -> bool {
         let mut secrets: Vec<Secret> = secrets.into_iter().map(Secret::new).collect();
         let before = self.secrets();
@@ -79,21 +79,38 @@ impl Keyring {
     pub fn sealer(&self, channel: Channel, sender: MemberId, incarnation: Incarnation) -> Sealer {
         let secret = self.secrets()[0];
         let mut header = [0; 32];
-        header[..4].copy_from_slice(&[VERSION, secret.key_id, channel.code(), DatagramKind::Data as u8]);
+        header[..4].copy_from_slice(&[
+            VERSION,
+            secret.key_id,
+            channel.code(),
+            DatagramKind::Data as u8,
+        ]);
         header[CLUSTER].copy_from_slice(&self.cluster);
         header[SENDER].copy_from_slice(&sender.0.to_be_bytes());
         header[INCARNATION].copy_from_slice(&incarnation.0);
-        Sealer { key: self.key(secret, channel, sender), header, counter: 0 }
+        Sealer {
+            key: self.key(secret, channel, sender),
+            header,
+            counter: 0,
+        }
     }
 
     fn key(&self, secret: Secret, channel: Channel, sender: MemberId) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("chinthe 2026-11-22 sender key");
-        hasher.update(&secret.hash).update(&[channel.code()]).update(&sender.0.to_be_bytes());
+        hasher
+            .update(&secret.hash)
+            .update(&[channel.code()])
+            .update(&sender.0.to_be_bytes());
         hasher.update(self.cluster_name.as_bytes());
         *hasher.finalize().as_bytes()
     }
 
-    pub(super) fn cipher(&self, secret: Secret, channel: Channel, sender: MemberId) -> XChaCha20Poly1305 {
+    pub(super) fn cipher(
+        &self,
+        secret: Secret,
+        channel: Channel,
+        sender: MemberId,
+    ) -> XChaCha20Poly1305 {
         XChaCha20Poly1305::new(&self.key(secret, channel, sender).into())
     }
 }
@@ -102,18 +119,25 @@ impl Secret {
     fn new(secret: &[u8]) -> Self {
         let id = secret_id(secret);
         let [key_id, ..] = id.to_be_bytes();
-        Self { hash: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret), id, key_id }
+        Self {
+            hash: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret),
+            id,
+            key_id,
+        }
     }
 }
 
 impl Sealer {
-    /// Seals a message into datagrams of at most [`MAX_DATAGRAM`] bytes. The last one is shorter, which is how the
-    /// fence recognizes the end of a beacon. There are none for a message that is longer than [`MAX_BODY`](super::MAX_BODY).
+    /// Seals a message into datagrams of at most [`MAX_DATAGRAM`] bytes. The last one is shorter,
+    /// which is how the fence recognizes the end of a beacon. There are none for a message that is
+    /// longer than [`MAX_BODY`](super::MAX_BODY).
     pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<Vec<u8>> {
         if body.len() + OVERHEAD < MAX_DATAGRAM {
             return vec![self.seal_as(DatagramKind::Data, body, route)];
         }
-        parts::split(body).map(|part| self.seal_as(DatagramKind::Part, &part, route)).collect()
+        parts::split(body)
+            .map(|part| self.seal_as(DatagramKind::Part, &part, route))
+            .collect()
     }
 
     pub(super) fn seal_as(&mut self, kind: DatagramKind, body: &[u8], route: Route) -> Vec<u8> {
@@ -124,7 +148,13 @@ impl Sealer {
         datagram[3] = kind as u8;
         datagram.extend(self.counter.to_be_bytes());
         let sealed = XChaCha20Poly1305::new(&self.key.into())
-            .encrypt(&nonce(&datagram), Payload { msg: &body, aad: &datagram })
+            .encrypt(
+                &nonce(&datagram),
+                Payload {
+                    msg: &body,
+                    aad: &datagram,
+                },
+            )
             .expect("a datagram is far below the cipher's limit of 256 GiB");
         datagram.extend(sealed);
         datagram
@@ -137,6 +167,8 @@ impl Sealer {
 
 impl std::fmt::Debug for Sealer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sealer").field("sender", &self.sender()).finish_non_exhaustive()
+        f.debug_struct("Sealer")
+            .field("sender", &self.sender())
+            .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,8 @@
 //! Messages that are too long for one datagram.
 //!
-//! Each part is sealed as a datagram of its own, so a machine without the secret can't add or change one. The parts of a message
-//! have consecutive counters. The body of a part, with the offsets in bytes:
+//! Each part is sealed as a datagram of its own, so a machine without the secret can't add or
+//! change one. The parts of a message have consecutive counters. The body of a part, with the
+//! offsets in bytes:
 //!
 //! ```text
 //!  0                 1                 2
@@ -15,12 +16,18 @@ use super::{MAX_BODY, MAX_DATAGRAM, OVERHEAD, Reject};
 /// The longest content of a part in bytes.
 const MAX_CONTENT: usize = MAX_DATAGRAM - OVERHEAD - 2;
 const MAX_PARTS: usize = MAX_BODY / MAX_CONTENT + 1;
-/// How many messages of one sender can be incomplete. The network can mix the parts of messages that are sent together.
+/// How many messages of one sender can be incomplete. The network can mix the parts of messages
+/// that are sent together.
 const MAX_INCOMPLETE: usize = 4;
 
-/// The bodies of a message's parts. The last one is never full, and can be without content. None if it is longer than [`MAX_BODY`].
+/// The bodies of a message's parts. The last one is never full, and can be without content. None if
+/// it is longer than [`MAX_BODY`].
 pub(super) fn split(message: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    let count = if message.len() > MAX_BODY { 0 } else { (message.len() / MAX_CONTENT + 1) as u8 };
+    let count = if message.len() > MAX_BODY {
+        0
+    } else {
+        (message.len() / MAX_CONTENT + 1) as u8
+    };
     (0..count)
         .zip(message.chunks(MAX_CONTENT).chain([&[][..]]))
         .map(move |(index, content)| [&[index, count], content].concat())
@@ -31,10 +38,15 @@ pub(super) fn split(message: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 pub(super) struct Reassembly(BTreeMap<u64, Vec<Option<Vec<u8>>>>);
 
 impl Reassembly {
-    /// Adds the part from the datagram with this counter. Returns the message if it is complete now.
+    /// Adds the part from the datagram with this counter. Returns the message if it is complete
+    /// now.
     pub(super) fn add(&mut self, counter: u64, part: &[u8]) -> Result<Option<Vec<u8>>, Reject> {
-        let [index, count, content @ ..] = part else { return Err(Reject::Malformed) };
-        let first = counter.checked_sub(u64::from(*index)).ok_or(Reject::Malformed)?;
+        let [index, count, content @ ..] = part else {
+            return Err(Reject::Malformed);
+        };
+        let first = counter
+            .checked_sub(u64::from(*index))
+            .ok_or(Reject::Malformed)?;
         let (index, count) = (usize::from(*index), usize::from(*count));
         if index >= count || count > MAX_PARTS || content.len() > MAX_CONTENT {
             return Err(Reject::Malformed);

@@ -6,7 +6,10 @@ use super::*;
 
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 /// All test nodes send on this route, so that it is its own way back.
-const ROUTE: Route = Route { from: IpAddr::V4(Ipv4Addr::LOCALHOST), to: IpAddr::V4(Ipv4Addr::LOCALHOST) };
+const ROUTE: Route = Route {
+    from: IpAddr::V4(Ipv4Addr::LOCALHOST),
+    to: IpAddr::V4(Ipv4Addr::LOCALHOST),
+};
 const NOW: Time = Time::from_nanos(1_000_000_000_000);
 
 /// One node's envelope on the advertisement channel.
@@ -21,8 +24,14 @@ impl Node {
 
     fn with(secret: &[u8], cluster: &str, id: u64, incarnation: u8) -> Self {
         let keyring = Keyring::new(secret, cluster);
-        let (me, incarnation, cookie_key) = (MemberId(id), Incarnation([incarnation; 16]), [incarnation; 32]);
-        Self { envelope: Envelope::new(keyring, Channel::Advertisement, me, incarnation, cookie_key) }
+        let (me, incarnation, cookie_key) = (
+            MemberId(id),
+            Incarnation([incarnation; 16]),
+            [incarnation; 32],
+        );
+        Self {
+            envelope: Envelope::new(keyring, Channel::Advertisement, me, incarnation, cookie_key),
+        }
     }
 
     /// Seals a message that fits into one datagram.
@@ -50,11 +59,17 @@ impl Node {
     fn accept(&mut self, other: &mut Node) {
         let challenge = self.reply_to(&other.seal(b"hello"));
         let proof = other.reply_to(&challenge);
-        assert_eq!(self.open(&proof), Ok(Opened::Proven(other.envelope.sealer.sender())));
+        assert_eq!(
+            self.open(&proof),
+            Ok(Opened::Proven(other.envelope.sealer.sender()))
+        );
     }
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "compared with the result of opening")]
+#[allow(
+    clippy::unnecessary_wraps,
+    reason = "compared with the result of opening"
+)]
 fn data(body: &[u8], sender: u64, incarnation: u8) -> Result<Opened, Reject> {
     Ok(Opened::Data {
         sender: MemberId(sender),
@@ -76,17 +91,35 @@ fn the_gossip_of_two_nodes_with_the_same_name_is_accepted_in_turn() {
         )
     };
     let mut third = envelope(1, 11);
-    let mut namesakes =
-        [22, 23].map(|host| (host, envelope(2, host), Route { from: [192, 0, 2, host].into(), ..ROUTE }));
+    let mut namesakes = [22, 23].map(|host| {
+        (
+            host,
+            envelope(2, host),
+            Route {
+                from: [192, 0, 2, host].into(),
+                ..ROUTE
+            },
+        )
+    });
     for (_, node, route) in &mut namesakes {
         let hello = node.seal(b"hello", *route).concat();
-        let Ok(Opened::Reply(challenge)) = third.open(&hello, *route, NOW) else { panic!("no challenge") };
-        let Ok(Opened::Reply(proof)) = node.open(&challenge, route.back(), NOW) else { panic!("no proof") };
-        assert_eq!(third.open(&proof, *route, NOW), Ok(Opened::Proven(MemberId(2))));
+        let Ok(Opened::Reply(challenge)) = third.open(&hello, *route, NOW) else {
+            panic!("no challenge")
+        };
+        let Ok(Opened::Reply(proof)) = node.open(&challenge, route.back(), NOW) else {
+            panic!("no proof")
+        };
+        assert_eq!(
+            third.open(&proof, *route, NOW),
+            Ok(Opened::Proven(MemberId(2)))
+        );
     }
     for (incarnation, node, route) in &mut namesakes {
         let sealed = node.seal(b"gossip", *route).concat();
-        assert_eq!(third.open(&sealed, *route, NOW), data(b"gossip", 2, *incarnation));
+        assert_eq!(
+            third.open(&sealed, *route, NOW),
+            data(b"gossip", 2, *incarnation)
+        );
         assert_eq!(third.open(&sealed, *route, NOW), Err(Reject::Replayed));
     }
 }
@@ -106,14 +139,21 @@ fn a_long_message_arrives_in_short_datagrams_in_any_order_and_only_with_all_of_t
     let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
     a.accept(&mut b);
     let whole = MAX_DATAGRAM - OVERHEAD;
-    for (length, count) in
-        [(0, 1), (whole - 1, 1), (whole, 2), (2 * (whole - 2), 3), (5000, 5), (MAX_BODY, 61)]
-    {
+    for (length, count) in [
+        (0, 1),
+        (whole - 1, 1),
+        (whole, 2),
+        (2 * (whole - 2), 3),
+        (5000, 5),
+        (MAX_BODY, 61),
+    ] {
         let body: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
         let (earlier, later) = (b.envelope.seal(&body, ROUTE), b.envelope.seal(&body, ROUTE));
         assert_eq!(later.len(), count, "{length} bytes");
         let (last, full) = later.split_last().unwrap();
-        assert!(last.len() < MAX_DATAGRAM && full.iter().all(|datagram| datagram.len() == MAX_DATAGRAM));
+        assert!(
+            last.len() < MAX_DATAGRAM && full.iter().all(|datagram| datagram.len() == MAX_DATAGRAM)
+        );
         for datagram in later[1..].iter().rev().chain(&earlier[1..]) {
             assert_eq!(a.open(datagram), Ok(Opened::Incomplete));
             assert_eq!(a.open(datagram), Err(Reject::Replayed));
@@ -138,10 +178,20 @@ fn a_datagram_is_accepted_only_on_its_route() {
     a.accept(&mut b);
     let other = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     let sealed = b.seal(b"grant");
-    for route in [Route { to: other, ..ROUTE }, Route { from: other, ..ROUTE }, Route::BEACON] {
+    for route in [
+        Route { to: other, ..ROUTE },
+        Route {
+            from: other,
+            ..ROUTE
+        },
+        Route::BEACON,
+    ] {
         assert_eq!(a.envelope.open(&sealed, route, NOW), Err(Reject::Route));
     }
-    assert!(a.open(&sealed).is_ok(), "a copy on another route does not use it up");
+    assert!(
+        a.open(&sealed).is_ok(),
+        "a copy on another route does not use it up"
+    );
 }
 
 #[test]
@@ -160,7 +210,11 @@ fn datagrams_may_arrive_out_of_order_within_the_window() {
     assert!(a.open(&sealed[129]).is_ok());
     assert!(a.open(&sealed[2]).is_ok(), "127 behind the latest");
     assert_eq!(a.open(&sealed[2]), Err(Reject::Replayed));
-    assert_eq!(a.open(&sealed[1]), Err(Reject::Replayed), "128 behind the latest");
+    assert_eq!(
+        a.open(&sealed[1]),
+        Err(Reject::Replayed),
+        "128 behind the latest"
+    );
 }
 
 #[test]
@@ -222,7 +276,10 @@ fn a_sender_is_challenged_at_most_every_50_ms() {
     a.reply_to(&b.seal(b""));
     assert_eq!(a.open(&b.seal(b"")), Err(Reject::Unproven));
     let later = NOW + CHALLENGE_INTERVAL;
-    assert!(matches!(a.open_at(&b.seal(b""), later), Ok(Opened::Reply(_))));
+    assert!(matches!(
+        a.open_at(&b.seal(b""), later),
+        Ok(Opened::Reply(_))
+    ));
 }
 
 #[test]
@@ -243,12 +300,26 @@ fn each_refusal_has_its_own_reason() {
     for at in [3, 8, 16, 32, HEADER, valid.len() - 1] {
         assert_eq!(a.open(&altered(at)), Err(Reject::Forged), "byte {at}");
     }
-    assert_eq!(a.open(&Node::with(SECRET, "other", 2, 22).seal(b"x")), Err(Reject::Cluster));
+    assert_eq!(
+        a.open(&Node::with(SECRET, "other", 2, 22).seal(b"x")),
+        Err(Reject::Cluster)
+    );
     let another_secret = b"another secret that is long enough";
-    assert_eq!(a.open(&Node::with(another_secret, "myweb", 2, 22).seal(b"x")), Err(Reject::Key));
-    assert_eq!(a.open(&Node::new(1, 99).seal(b"x")), Err(Reject::Own), "another node uses this node's name");
+    assert_eq!(
+        a.open(&Node::with(another_secret, "myweb", 2, 22).seal(b"x")),
+        Err(Reject::Key)
+    );
+    assert_eq!(
+        a.open(&Node::new(1, 99).seal(b"x")),
+        Err(Reject::Own),
+        "another node uses this node's name"
+    );
     let own = a.seal(b"x");
-    assert_eq!(a.open(&own), Err(Reject::Replayed), "the node receives its own datagram");
+    assert_eq!(
+        a.open(&own),
+        Err(Reject::Replayed),
+        "the node receives its own datagram"
+    );
 }
 
 #[test]
@@ -268,14 +339,23 @@ fn a_new_sender_replaces_only_one_that_was_silent_for_ten_minutes() {
 fn the_resignation_of_a_guard_is_accepted_if_its_incarnation_was_announced() {
     let keyring = Keyring::new(SECRET, "myweb");
     let mut guard = keyring.sealer(Channel::Guard, MemberId(2), Incarnation([5; 16]));
-    let mut receiver = Envelope::new(keyring, Channel::Guard, MemberId(1), Incarnation([1; 16]), [1; 32]);
+    let mut receiver = Envelope::new(
+        keyring,
+        Channel::Guard,
+        MemberId(1),
+        Incarnation([1; 16]),
+        [1; 32],
+    );
     receiver.accept_incarnation(MemberId(2), Incarnation([5; 16]), NOW);
     let sealed = guard.seal(b"resigned", ROUTE).concat();
     assert_eq!(receiver.open(&sealed, ROUTE, NOW), data(b"resigned", 2, 5));
     assert_eq!(receiver.open(&sealed, ROUTE, NOW), Err(Reject::Replayed));
     receiver.accept_incarnation(MemberId(2), Incarnation([6; 16]), NOW);
     assert!(
-        matches!(receiver.open(&guard.seal(b"late", ROUTE).concat(), ROUTE, NOW), Ok(Opened::Reply(_))),
+        matches!(
+            receiver.open(&guard.seal(b"late", ROUTE).concat(), ROUTE, NOW),
+            Ok(Opened::Reply(_))
+        ),
         "an earlier guard is not accepted any more"
     );
 }

@@ -1,7 +1,7 @@
 //! Waits for the holder's next advertisement.
 //!
-//! How late a silent failure is noticed depends on its position between two advertisements. With faults at evenly distributed
-//! positions, few runs are enough for a stable median.
+//! How late a silent failure is noticed depends on its position between two advertisements. With
+//! faults at evenly distributed positions, few runs are enough for a stable median.
 
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
@@ -20,9 +20,20 @@ const PROTOCOL: usize = 14 + 9;
 const UDP: u8 = 17;
 const VRRP: u8 = 112;
 
-/// Waits for the next advertisement of `holder`, at most for the given time. Returns whether it arrived.
-pub(crate) fn await_beat(listener: &Machine, holder: &Machine, patience: Duration) -> io::Result<bool> {
-    let socket = || Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(IPV4.to_be()))));
+/// Waits for the next advertisement of `holder`, at most for the given time. Returns whether it
+/// arrived.
+pub(crate) fn await_beat(
+    listener: &Machine,
+    holder: &Machine,
+    patience: Duration,
+) -> io::Result<bool> {
+    let socket = || {
+        Socket::new(
+            Domain::PACKET,
+            Type::RAW,
+            Some(Protocol::from(i32::from(IPV4.to_be()))),
+        )
+    };
     let mut socket = listener.namespace().within(socket)?;
     let end = Instant::now() + patience;
     let mut frame = [0; 64];
@@ -35,7 +46,11 @@ pub(crate) fn await_beat(listener: &Machine, holder: &Machine, patience: Duratio
         match socket.read(&mut frame) {
             Ok(length) if is_beat(&frame[..length], holder.mac()) => return Ok(true),
             Ok(_) => {}
-            Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) => {}
             Err(e) => return Err(e),
         }
     }

@@ -25,14 +25,18 @@ impl Broadcasts {
             .namespace()
             .within(|| Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol)))?;
         socket.set_recv_buffer_size(BUFFER)?;
-        Ok(Self { socket, count: Cell::new(0) })
+        Ok(Self {
+            socket,
+            count: Cell::new(0),
+        })
     }
 
     /// The number so far. The kernel keeps only some hundred packets between two calls.
     pub(crate) fn count(&self) -> u64 {
         let mut destination = [0; 6];
         while (&self.socket).read(&mut destination).is_ok() {
-            self.count.set(self.count.get() + u64::from(destination == BROADCAST));
+            self.count
+                .set(self.count.get() + u64::from(destination == BROADCAST));
         }
         self.count.get()
     }

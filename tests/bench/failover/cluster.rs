@@ -37,7 +37,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts the contender's programs on all nodes.
-    pub(crate) fn start(sandbox: Sandbox, contender: &Contender, fault: Fault) -> Result<Self, LabError> {
+    pub(crate) fn start(
+        sandbox: Sandbox,
+        contender: &Contender,
+        fault: Fault,
+    ) -> Result<Self, LabError> {
         let lab = Lab::builder(sandbox)
             .nodes(contender.nodes)
             .program(program())
@@ -51,7 +55,14 @@ impl Cluster {
                 None => start(node, contender.fenced())?,
             }
         }
-        Ok(Self { stalls: None, quota: None, rivals, load: None, fenced: contender.fenced(), lab })
+        Ok(Self {
+            stalls: None,
+            quota: None,
+            rivals,
+            load: None,
+            fenced: contender.fenced(),
+            lab,
+        })
     }
 
     /// The lab.
@@ -86,10 +97,17 @@ impl Cluster {
             return self.rivals.iter_mut().map(Rival::cost).collect();
         }
         let cost = |pid: Pid| {
-            let failed = |source: io::Error| LabError::System { doing: format!("read /proc/{pid}"), source };
+            let failed = |source: io::Error| LabError::System {
+                doing: format!("read /proc/{pid}"),
+                source,
+            };
             Cost::of(pid.as_raw_pid()).map_err(failed)
         };
-        self.lab.nodes().iter().map(|node| Ok(cost(node.daemon()?)? + cost(node.guard()?)?)).collect()
+        self.lab
+            .nodes()
+            .iter()
+            .map(|node| Ok(cost(node.daemon()?)? + cost(node.guard()?)?))
+            .collect()
     }
 
     /// Starts all programs that don't run.
@@ -123,7 +141,11 @@ impl Cluster {
 
     /// Kills haproxy.
     pub(crate) fn kill_proxy(&mut self, node: &str) -> Result<(), LabError> {
-        self.rival(node).ok_or(LabError::Other("there is no proxy beside the daemon".into()))?.kill_haproxy()
+        self.rival(node)
+            .ok_or(LabError::Other(
+                "there is no proxy beside the daemon".into(),
+            ))?
+            .kill_haproxy()
     }
 
     /// Stops chinthe's daemon or keepalived with `SIGSTOP`.
@@ -167,18 +189,30 @@ impl Cluster {
     }
 
     /// Makes the backends unreachable for a node, or reachable again.
-    pub(crate) fn set_backends_reachable(&self, node: &str, reachable: bool) -> Result<(), LabError> {
+    pub(crate) fn set_backends_reachable(
+        &self,
+        node: &str,
+        reachable: bool,
+    ) -> Result<(), LabError> {
         let machine = self.lab.machine(node)?;
         for web in ["web1", "web2"] {
             let web = self.lab.machine(web)?;
-            if reachable { machine.accept_packets_to(web)? } else { machine.reject_packets_to(web)? }
+            if reachable {
+                machine.accept_packets_to(web)?
+            } else {
+                machine.reject_packets_to(web)?
+            }
         }
         Ok(())
     }
 
     /// Drops all packets between this node and the others.
     pub(crate) fn cut_off(&self, node: &str) -> Result<(), LabError> {
-        let others: Vec<&str> = self.names().into_iter().filter(|&name| name != node).collect();
+        let others: Vec<&str> = self
+            .names()
+            .into_iter()
+            .filter(|&name| name != node)
+            .collect();
         switch::cut_off(node, &others)
     }
 
@@ -189,14 +223,20 @@ impl Cluster {
 
     /// Keeps every core busy.
     pub(crate) fn keep_busy(&mut self) -> Result<(), LabError> {
-        let failed = |source| LabError::System { doing: "keep the cores busy".into(), source };
+        let failed = |source| LabError::System {
+            doing: "keep the cores busy".into(),
+            source,
+        };
         self.load = Some(Load::start().map_err(failed)?);
         Ok(())
     }
 
     /// Lets all nodes stall again and again, at times that depend on `seed`.
     pub(crate) fn begin_stalls(&mut self, seed: u64) -> Result<(), LabError> {
-        let failed = |source| LabError::System { doing: "stall the nodes".into(), source };
+        let failed = |source| LabError::System {
+            doing: "stall the nodes".into(),
+            source,
+        };
         self.stalls = Some(Stalls::start(&self.machines(), seed).map_err(failed)?);
         Ok(())
     }
@@ -208,7 +248,10 @@ impl Cluster {
 
     /// Gives each node a small CPU quota.
     pub(crate) fn limit_cpu(&mut self) -> Result<(), LabError> {
-        let failed = |source| LabError::System { doing: "set a CPU quota".into(), source };
+        let failed = |source| LabError::System {
+            doing: "set a CPU quota".into(),
+            source,
+        };
         self.quota = Some(Quota::start(&self.machines()).map_err(failed)?);
         Ok(())
     }
@@ -238,7 +281,11 @@ fn start(node: &Node, fenced: bool) -> Result<(), LabError> {
         return node.start();
     }
     node.start_with(|command| {
-        command.args(["run".as_ref(), "--config".as_ref(), node.config().as_os_str()]);
+        command.args([
+            "run".as_ref(),
+            "--config".as_ref(),
+            node.config().as_os_str(),
+        ]);
         command.args(["--node", node.name()]);
         unfenced::arrange(command);
     })

@@ -62,41 +62,90 @@ pub(crate) struct Contender {
 
 /// All contenders, in the order of the table.
 pub(crate) const CONTENDERS: [Contender; 31] = [
-    Contender { interval: Duration::from_secs(2), ..contender("post", Kind::Post, 2) },
+    Contender {
+        interval: Duration::from_secs(2),
+        ..contender("post", Kind::Post, 2)
+    },
     contender("expert", Kind::Expert, 2),
     contender("none-2", Kind::FENCED, 2),
     contender("none-3", Kind::FENCED, 3),
     contender("majority-3", Kind::MAJORITY, 3),
     contender("majority-5", Kind::MAJORITY, 5),
-    Contender { hang_timeout: IMPATIENT, ..contender("none-2-250ms", Kind::FENCED, 2) },
-    Contender { hang_timeout: IMPATIENT, ..contender("none-3-250ms", Kind::FENCED, 3) },
-    Contender { hang_timeout: IMPATIENT, ..contender("majority-3-250ms", Kind::MAJORITY, 3) },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("none-2-250ms", Kind::FENCED, 2)
+    },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("none-3-250ms", Kind::FENCED, 3)
+    },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("majority-3-250ms", Kind::MAJORITY, 3)
+    },
     contender("expert-3", Kind::Expert, 3),
-    Contender { interval: Duration::from_secs(1), ..contender("expert-3-1s", Kind::Expert, 3) },
+    Contender {
+        interval: Duration::from_secs(1),
+        ..contender("expert-3-1s", Kind::Expert, 3)
+    },
     contender("expert-8", Kind::Expert, 8),
     contender("none-8", Kind::FENCED, 8),
     contender("majority-8", Kind::MAJORITY, 8),
-    Contender { hang_timeout: IMPATIENT, ..contender("majority-8-250ms", Kind::MAJORITY, 8) },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("majority-8-250ms", Kind::MAJORITY, 8)
+    },
     contender("expert-16", Kind::Expert, 16),
     contender("none-16", Kind::FENCED, 16),
     contender("majority-16", Kind::MAJORITY, 16),
-    Contender { hang_timeout: IMPATIENT, ..contender("majority-16-250ms", Kind::MAJORITY, 16) },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("majority-16-250ms", Kind::MAJORITY, 16)
+    },
     contender("expert-32", Kind::Expert, 32),
     contender("none-32", Kind::FENCED, 32),
     contender("majority-32", Kind::MAJORITY, 32),
-    Contender { hang_timeout: IMPATIENT, ..contender("majority-32-250ms", Kind::MAJORITY, 32) },
+    Contender {
+        hang_timeout: IMPATIENT,
+        ..contender("majority-32-250ms", Kind::MAJORITY, 32)
+    },
     contender("unfenced-2", Kind::UNFENCED, 2),
     contender("unfenced-3", Kind::UNFENCED, 3),
-    Contender { interval: FAST, ..contender("expert-10ms", Kind::Expert, 2) },
-    Contender { interval: FAST, ..contender("none-2-10ms", Kind::FENCED, 2) },
-    Contender { interval: FAST, ..contender("none-3-10ms", Kind::FENCED, 3) },
-    Contender { ipv6: true, ..contender("none-2-ipv6", Kind::FENCED, 2) },
-    Contender { ipv6: true, ..contender("none-3-ipv6", Kind::FENCED, 3) },
-    Contender { ipv6: true, ..contender("majority-3-ipv6", Kind::MAJORITY, 3) },
+    Contender {
+        interval: FAST,
+        ..contender("expert-10ms", Kind::Expert, 2)
+    },
+    Contender {
+        interval: FAST,
+        ..contender("none-2-10ms", Kind::FENCED, 2)
+    },
+    Contender {
+        interval: FAST,
+        ..contender("none-3-10ms", Kind::FENCED, 3)
+    },
+    Contender {
+        ipv6: true,
+        ..contender("none-2-ipv6", Kind::FENCED, 2)
+    },
+    Contender {
+        ipv6: true,
+        ..contender("none-3-ipv6", Kind::FENCED, 3)
+    },
+    Contender {
+        ipv6: true,
+        ..contender("majority-3-ipv6", Kind::MAJORITY, 3)
+    },
 ];
 
 const fn contender(name: &'static str, kind: Kind, nodes: usize) -> Contender {
-    Contender { name, kind, nodes, interval: USUAL, hang_timeout: HANG_TIMEOUT, ipv6: false }
+    Contender {
+        name,
+        kind,
+        nodes,
+        interval: USUAL,
+        hang_timeout: HANG_TIMEOUT,
+        ipv6: false,
+    }
 }
 
 const USUAL: Duration = Duration::from_millis(100);
@@ -110,15 +159,26 @@ const VIP6: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 const FAST: Duration = Duration::from_millis(10);
 
 impl Kind {
-    const FENCED: Self = Self::Chinthe { quorum: Quorum::None, fenced: true };
-    const UNFENCED: Self = Self::Chinthe { quorum: Quorum::None, fenced: false };
-    const MAJORITY: Self = Self::Chinthe { quorum: Quorum::Majority, fenced: true };
+    const FENCED: Self = Self::Chinthe {
+        quorum: Quorum::None,
+        fenced: true,
+    };
+    const UNFENCED: Self = Self::Chinthe {
+        quorum: Quorum::None,
+        fenced: false,
+    };
+    const MAJORITY: Self = Self::Chinthe {
+        quorum: Quorum::Majority,
+        fenced: true,
+    };
 }
 
 impl Contender {
     /// The contender with this name.
     pub(crate) fn named(name: &str) -> Option<Self> {
-        CONTENDERS.into_iter().find(|contender| contender.name == name)
+        CONTENDERS
+            .into_iter()
+            .find(|contender| contender.name == name)
     }
 
     /// Whether this is chinthe.
@@ -141,7 +201,11 @@ impl Contender {
 
     /// The address of the VIP.
     pub(crate) fn target(&self) -> SocketAddr {
-        if self.ipv6 { SocketAddr::from((VIP6, TARGET.port())) } else { TARGET.into() }
+        if self.ipv6 {
+            SocketAddr::from((VIP6, TARGET.port()))
+        } else {
+            TARGET.into()
+        }
     }
 
     /// Whether the advertisement interval is the shortest one of VRRP.
@@ -187,11 +251,16 @@ impl Contender {
             fault.is_overload()
         } else if self.hang_timeout == IMPATIENT {
             let is_hang = matches!(fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth);
-            let is_silence =
-                matches!(fault, Fault::PowerOff | Fault::Cable | Fault::CutOff | Fault::Loss | Fault::Scale);
+            let is_silence = matches!(
+                fault,
+                Fault::PowerOff | Fault::Cable | Fault::CutOff | Fault::Loss | Fault::Scale
+            );
             is_hang || is_silence || (fault.is_overload() && self.quorum() == Quorum::None)
         } else if self.is_fast() {
-            matches!(fault, Fault::PowerOff | Fault::Cable | Fault::Loss | Fault::Busy | Fault::Idle)
+            matches!(
+                fault,
+                Fault::PowerOff | Fault::Cable | Fault::Loss | Fault::Busy | Fault::Idle
+            )
         } else if unfenced {
             matches!(fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth)
         } else {

@@ -23,15 +23,25 @@ impl Cost {
         let mut cpu_ns = 0;
         for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
             // A thread that ended is missing in the sum.
-            let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else { continue };
-            cpu_ns += text.split(' ').next().and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
+            let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else {
+                continue;
+            };
+            cpu_ns += text
+                .split(' ')
+                .next()
+                .and_then(|field| field.parse::<u64>().ok())
+                .unwrap_or(0);
         }
         let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let field = |name| {
             let line = memory.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().next()?.parse().ok()
         };
-        Ok(Self { cpu_ns, rss_kib: field("Rss:").unwrap_or(0), pss_kib: field("Pss:").unwrap_or(0) })
+        Ok(Self {
+            cpu_ns,
+            rss_kib: field("Rss:").unwrap_or(0),
+            pss_kib: field("Pss:").unwrap_or(0),
+        })
     }
 }
 

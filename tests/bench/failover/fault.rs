@@ -94,7 +94,9 @@ impl Fault {
             Self::PowerOff => "power-off of the holder",
             Self::Cable => "the holder's cable pulled",
             Self::Freeze => "SIGSTOP of the holder's daemon for 20 s",
-            Self::FreezeBoth => "SIGSTOP of the holder's daemon and guard (keepalived and haproxy) for 20 s",
+            Self::FreezeBoth => {
+                "SIGSTOP of the holder's daemon and guard (keepalived and haproxy) for 20 s"
+            }
             Self::CutOff => "the holder cut off from the other nodes",
             Self::Loss => "20 % loss between nodes for 60 s",
             Self::Restart => "kill -9 of the holder's daemon, which is started again at once",
@@ -102,7 +104,9 @@ impl Fault {
             Self::HeavyLoss => "30 % loss between nodes for 300 s",
             Self::Busy => "every core kept busy for 600 s",
             Self::Scale => "power-off of the holder, with 2 to 32 nodes",
-            Self::Stalls => "all programs of each node stall for 0.2 to 0.9 s again and again, for 60 s",
+            Self::Stalls => {
+                "all programs of each node stall for 0.2 to 0.9 s again and again, for 60 s"
+            }
             Self::Quota => {
                 "each node has 5 % of a core beside busy loops, without real-time priority, for 60 s"
             }
@@ -176,7 +180,9 @@ impl Fault {
             Self::CutOff => cluster.cut_off(HOLDER),
             Self::Loss => cluster.lose(20),
             Self::HeavyLoss => cluster.lose(30),
-            Self::Restart => cluster.kill_daemon(HOLDER).and_then(|()| cluster.start_node(HOLDER)),
+            Self::Restart => cluster
+                .kill_daemon(HOLDER)
+                .and_then(|()| cluster.start_node(HOLDER)),
             Self::Busy => cluster.keep_busy(),
             Self::Quota => cluster.limit_cpu().and_then(|()| cluster.keep_busy()),
             // The stalls have begun before.
@@ -187,7 +193,9 @@ impl Fault {
     /// Ends the fault.
     pub(crate) fn undo(self, cluster: &mut Cluster) -> Result<(), LabError> {
         match self {
-            Self::Terminate | Self::Kill | Self::KillBoth | Self::NoProxy => cluster.start_node(HOLDER),
+            Self::Terminate | Self::Kill | Self::KillBoth | Self::NoProxy => {
+                cluster.start_node(HOLDER)
+            }
             Self::NoBackends => cluster.set_backends_reachable(HOLDER, true),
             Self::PowerOff => cluster.power_on(HOLDER),
             Self::Cable => cluster.lab().machine(HOLDER)?.plug(),

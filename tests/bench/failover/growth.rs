@@ -1,7 +1,9 @@
-//! How the cost grows with the configuration: `cargo bench --bench failover -- --growth [CHART.svg]`.
+//! How the cost grows with the configuration:
+//! `cargo bench --bench failover -- --growth [CHART.svg]`.
 //!
-//! A pair of nodes without clients advertises every 100 ms, and checks each backend by TCP every 2 s. The holder's CPU time and memory
-//! are measured beside those of keepalived + haproxy with the same VIPs and backends. Then the holder is switched off.
+//! A pair of nodes without clients advertises every 100 ms, and checks each backend by TCP every
+//! 2 s. The holder's CPU time and memory are measured beside those of keepalived + haproxy with the
+//! same VIPs and backends. Then the holder is switched off.
 
 use std::fmt::Write as _;
 use std::process::{Command, ExitCode, Stdio};
@@ -52,12 +54,19 @@ pub(crate) fn main(chart: Option<&str>) -> Result<()> {
     for (vips, backends) in SIZES {
         let run = |contender: &str| -> Result<Sample> {
             let mut command = Command::new(std::env::current_exe()?);
-            command.args([ARGUMENT, contender, &vips.to_string(), &backends.to_string()]);
+            command.args([
+                ARGUMENT,
+                contender,
+                &vips.to_string(),
+                &backends.to_string(),
+            ]);
             let output = command.stderr(Stdio::inherit()).output()?;
-            serde_json::from_slice(&output.stdout).with_context(|| format!("{contender} has no result"))
+            serde_json::from_slice(&output.stdout)
+                .with_context(|| format!("{contender} has no result"))
         };
         let both = [run("keepalived")?, run("chinthe")?];
-        let pair = |figure: fn(&Sample) -> String| format!("{}, {}", figure(&both[0]), figure(&both[1]));
+        let pair =
+            |figure: fn(&Sample) -> String| format!("{}, {}", figure(&both[0]), figure(&both[1]));
         println!(
             "| {vips}, {backends} | {} % | {} MB | {} s | {} ms | {} ms | {:.1} MB |",
             pair(|one| format!("{:.2}", one.cpu)),
@@ -67,9 +76,17 @@ pub(crate) fn main(chart: Option<&str>) -> Result<()> {
             both[1].status.as_millis(),
             both[1].metrics as f64 / 1e6,
         );
-        rows.push((format!("{vips} VIP{}, {backends} backends", if vips == 1 { "" } else { "s" }), both));
+        rows.push((
+            format!(
+                "{vips} VIP{}, {backends} backends",
+                if vips == 1 { "" } else { "s" }
+            ),
+            both,
+        ));
     }
-    chart.map_or(Ok(()), |path| std::fs::write(path, picture::growth(&rows)).context("the chart"))
+    chart.map_or(Ok(()), |path| {
+        std::fs::write(path, picture::growth(&rows)).context("the chart")
+    })
 }
 
 /// Measures one contender with one size, and prints the [`Sample`] as JSON.
@@ -78,30 +95,53 @@ pub(crate) fn one(contender: &str, vips: &str, backends: &str) -> Result<ExitCod
     Ok(enter(|sandbox| {
         let sample = measure(sandbox, contender == "chinthe", vips, backends);
         let line = sample.and_then(|sample| Ok(serde_json::to_string(&sample)?));
-        u8::from(line.map(|line| println!("{line}")).inspect_err(|error| eprintln!("{error:#}")).is_err())
+        u8::from(
+            line.map(|line| println!("{line}"))
+                .inspect_err(|error| eprintln!("{error:#}"))
+                .is_err(),
+        )
     })?)
 }
 
 fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Result<Sample> {
     // The client uses the last VIP, and the first service.
-    let mut addresses: Vec<String> = (1..vips).map(|host| format!("192.168.57.{host}/23")).collect();
+    let mut addresses: Vec<String> = (1..vips)
+        .map(|host| format!("192.168.57.{host}/23"))
+        .collect();
     addresses.push(format!("{}/24", TARGET.ip()));
     let services = backends.div_ceil(BACKENDS_PER_SERVICE);
-    let ports: Vec<u16> = std::iter::once(TARGET.port()).chain(2001..).take(services).collect();
+    let ports: Vec<u16> = std::iter::once(TARGET.port())
+        .chain(2001..)
+        .take(services)
+        .collect();
     let config = ConfigSource::Text(chinthe(&addresses, &ports, backends / services)?);
-    let lab = Lab::builder(sandbox).program(program()).config(config).without_daemons().start()?;
+    let lab = Lab::builder(sandbox)
+        .program(program())
+        .config(config)
+        .without_daemons()
+        .start()?;
     let (holder, started_at, mut rivals) = (lab.node(HOLDER)?, Instant::now(), Vec::new());
     for node in lab.nodes() {
         if is_ours {
             node.start()?;
         } else {
-            let files = rival(node.name() == HOLDER, &addresses, &ports, backends / services)?;
+            let files = rival(
+                node.name() == HOLDER,
+                &addresses,
+                &ports,
+                backends / services,
+            )?;
             rivals.push(Rival::start_on(node.machine(), files)?);
         }
     }
     let client = lab.client(ClientPlan::of(TARGET))?;
-    lab.wait_for("the first answer", PATIENCE, || client.first_answer().is_some())?;
-    let mut sample = Sample { start: started_at.elapsed(), ..Sample::default() };
+    lab.wait_for("the first answer", PATIENCE, || {
+        client.first_answer().is_some()
+    })?;
+    let mut sample = Sample {
+        start: started_at.elapsed(),
+        ..Sample::default()
+    };
     drop(client);
 
     holds_within(SETTLE_TIME, || false);
@@ -110,18 +150,25 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
             return Ok(rival.cost()?);
         }
         let processes = [holder.launcher()?, holder.daemon()?, holder.guard()?];
-        processes.into_iter().try_fold(Cost::default(), |sum, pid| Ok(sum + Cost::of(pid.as_raw_pid())?))
+        processes.into_iter().try_fold(Cost::default(), |sum, pid| {
+            Ok(sum + Cost::of(pid.as_raw_pid())?)
+        })
     };
     let (before, began) = (cost()?, Instant::now());
     holds_within(WINDOW, || false);
     let after = cost()?;
-    sample.cpu =
-        after.cpu_ns.saturating_sub(before.cpu_ns) as f64 / began.elapsed().as_nanos() as f64 * 100.0;
+    sample.cpu = after.cpu_ns.saturating_sub(before.cpu_ns) as f64
+        / began.elapsed().as_nanos() as f64
+        * 100.0;
     sample.megabytes = after.pss_kib as f64 / 1024.0;
     if is_ours {
         let began = Instant::now();
         let output = holder.command().arg("status").output()?;
-        ensure!(matches!(output.status.code(), Some(0 | 3)), "{}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            matches!(output.status.code(), Some(0 | 3)),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         (sample.status, sample.metrics) = (began.elapsed(), holder.metrics()?.len());
     }
 
@@ -134,19 +181,33 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
     }
     let off_at = Instant::now();
     lab.wait_for("the takeover", PATIENCE, || client.answered_since(off_at))?;
-    Ok(Sample { gap: client.gap(began), ..sample })
+    Ok(Sample {
+        gap: client.gap(began),
+        ..sample
+    })
 }
 
 fn chinthe(addresses: &[String], ports: &[u16], backends: usize) -> Result<String> {
-    let mut text = "[cluster]\nname = 'bench'\nseeds = ['192.168.56.21', '192.168.56.22']\n".to_owned();
+    let mut text =
+        "[cluster]\nname = 'bench'\nseeds = ['192.168.56.21', '192.168.56.22']\n".to_owned();
     for (number, address) in addresses.iter().enumerate() {
-        writeln!(text, "[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'")?;
+        writeln!(
+            text,
+            "[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'"
+        )?;
         writeln!(text, "priority = {{ {HOLDER} = 110 }}")?;
     }
     for port in ports {
-        writeln!(text, "[[service]]\nname = 's{port}'\nlisten = ['0.0.0.0:{port}']")?;
+        writeln!(
+            text,
+            "[[service]]\nname = 's{port}'\nlisten = ['0.0.0.0:{port}']"
+        )?;
         for number in 0..backends {
-            writeln!(text, "[[service.backend]]\nname = 'b{number}'\naddress = '{}'", backend(number))?;
+            writeln!(
+                text,
+                "[[service.backend]]\nname = 'b{number}'\naddress = '{}'",
+                backend(number)
+            )?;
         }
     }
     Ok(text)
@@ -156,13 +217,17 @@ fn rival(is_holder: bool, addresses: &[String], ports: &[u16], backends: usize) 
     let mut keepalived = "global_defs {\n vrrp_version 3\n}\n".to_owned();
     let priority = if is_holder { 110 } else { 100 };
     for (number, address) in (1..).zip(addresses) {
-        writeln!(keepalived, "vrrp_instance v{number} {{\n interface eth1\n virtual_router_id {number}")?;
+        writeln!(
+            keepalived,
+            "vrrp_instance v{number} {{\n interface eth1\n virtual_router_id {number}"
+        )?;
         writeln!(
             keepalived,
             " priority {priority}\n advert_int 0.1\n virtual_ipaddress {{\n  {address}\n }}\n}}"
         )?;
     }
-    let mut haproxy = "global\n maxconn 1000\ndefaults\n mode tcp\n timeout connect 5s\n".to_owned();
+    let mut haproxy =
+        "global\n maxconn 1000\ndefaults\n mode tcp\n timeout connect 5s\n".to_owned();
     haproxy += " timeout client 50s\n timeout server 50s\n";
     for port in ports {
         writeln!(haproxy, "listen s{port}\n bind :{port}")?;
@@ -170,7 +235,10 @@ fn rival(is_holder: bool, addresses: &[String], ports: &[u16], backends: usize) 
             writeln!(haproxy, " server b{number} {} check", backend(number))?;
         }
     }
-    Ok(Files { keepalived, haproxy })
+    Ok(Files {
+        keepalived,
+        haproxy,
+    })
 }
 
 /// The lab's two web servers stand in for all backends.

@@ -1,8 +1,10 @@
-//! The first process on a node with keepalived and haproxy. It starts both, sends them signals, and measures their resources.
+//! The first process on a node with keepalived and haproxy. It starts both, sends them signals, and
+//! measures their resources.
 //!
-//! It has its own pid namespace, because `killall -0 haproxy` must only see the haproxy of this node, and its own `/run` for their
-//! sockets and pid files. Each line of its input is a command in JSON, each line of its output an answer. At the end of the input
-//! it ends together with all programs of the node.
+//! It has its own pid namespace, because `killall -0 haproxy` must only see the haproxy of this
+//! node, and its own `/run` for their sockets and pid files. Each line of its input is a command in
+//! JSON, each line of its output an answer. At the end of the input it ends together with all
+//! programs of the node.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -28,9 +30,16 @@ pub(crate) const ARGUMENT: &str = "--init";
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
     /// Start a program after all processes with this name have ended.
-    Start { program: String, arguments: Vec<String> },
+    Start {
+        program: String,
+        arguments: Vec<String>,
+    },
     /// Send a signal to the started process, or to all with this name.
-    Signal { program: String, signal: i32, all: bool },
+    Signal {
+        program: String,
+        signal: i32,
+        all: bool,
+    },
     /// Measure the resources of all processes with these names.
     Cost { programs: Vec<String> },
 }
@@ -48,8 +57,13 @@ const ENDED: Duration = Duration::from_secs(5);
 
 /// Runs the process.
 pub(crate) fn main() -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(live())) {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    match runtime
+        .map_err(Into::into)
+        .and_then(|runtime| runtime.block_on(live()))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("error: the first process of a node: {e}");
@@ -64,14 +78,18 @@ async fn live() -> Result<(), Box<dyn Error>> {
     fs::create_dir_all("/run/haproxy")?;
     let mut children = signal(SignalKind::child())?;
     let (sender, mut orders) = mpsc::channel(1);
-    thread::Builder::new().name("orders".into()).spawn(move || {
-        for line in io::stdin().lock().lines().map_while(Result::ok) {
-            if sender.blocking_send(line).is_err() {
-                return;
+    thread::Builder::new()
+        .name("orders".into())
+        .spawn(move || {
+            for line in io::stdin().lock().lines().map_while(Result::ok) {
+                if sender.blocking_send(line).is_err() {
+                    return;
+                }
             }
-        }
-    })?;
-    let mut init = Init { started: BTreeMap::new() };
+        })?;
+    let mut init = Init {
+        started: BTreeMap::new(),
+    };
     loop {
         tokio::select! {
             _ = children.recv() => init.reap(),
@@ -100,13 +118,22 @@ impl Init {
         };
         match order {
             Order::Start { program, arguments } => done(self.start(&program, &arguments).await),
-            Order::Signal { program, signal, all } => done(self.signal(&program, signal, all)),
+            Order::Signal {
+                program,
+                signal,
+                all,
+            } => done(self.signal(&program, signal, all)),
             Order::Cost { programs } => {
                 let pids = programs.iter().flat_map(|program| processes(program));
-                match pids.map(|pid| Cost::of(pid.as_raw_pid())).collect::<io::Result<Vec<_>>>() {
-                    Ok(costs) => {
-                        Answer::Cost(costs.into_iter().fold(Cost::default(), |sum, cost| sum + cost))
-                    }
+                match pids
+                    .map(|pid| Cost::of(pid.as_raw_pid()))
+                    .collect::<io::Result<Vec<_>>>()
+                {
+                    Ok(costs) => Answer::Cost(
+                        costs
+                            .into_iter()
+                            .fold(Cost::default(), |sum, cost| sum + cost),
+                    ),
                     Err(e) => Answer::Failed(e.to_string()),
                 }
             }
@@ -123,7 +150,10 @@ impl Init {
             sleep(Duration::from_millis(1)).await;
             self.reap();
         }
-        let log = OpenOptions::new().create(true).append(true).open(format!("/run/{program}.log"))?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(format!("/run/{program}.log"))?;
         write_down(program, 0)?;
         let child = Command::new(program)
             .args(arguments)
@@ -131,7 +161,8 @@ impl Init {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
-        self.started.insert(Pid::from_child(&child).as_raw_pid(), program.into());
+        self.started
+            .insert(Pid::from_child(&child).as_raw_pid(), program.into());
         Ok(())
     }
 
@@ -174,9 +205,15 @@ fn write_down(program: &str, down: u8) -> io::Result<()> {
 
 /// The processes with this name in this pid namespace.
 fn processes(program: &str) -> Vec<Pid> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    let ids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    ids.filter(|id| fs::read_to_string(format!("/proc/{id}/comm")).is_ok_and(|name| name.trim() == program))
-        .filter_map(Pid::from_raw)
-        .collect()
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let ids = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    ids.filter(|id| {
+        fs::read_to_string(format!("/proc/{id}/comm")).is_ok_and(|name| name.trim() == program)
+    })
+    .filter_map(Pid::from_raw)
+    .collect()
 }

@@ -17,7 +17,8 @@ pub(crate) enum Part {
 pub(crate) struct Limits {
     /// The client's gap in milliseconds: median and maximum.
     pub(crate) gap_ms: Option<(f64, f64)>,
-    /// The longest time between failed requests in milliseconds, if only requests in flight may fail.
+    /// The longest time between failed requests in milliseconds, if only requests in flight may
+    /// fail.
     pub(crate) failed_for_ms: Option<f64>,
     /// The number of failed requests.
     pub(crate) failed: Option<usize>,
@@ -56,10 +57,16 @@ impl Limits {
         times_two_nodes: None,
         beyond_stall_ms: None,
     };
-    const IN_FLIGHT: Self = Self { failed_for_ms: Some(MOMENT_MS), ..Self::ONE_ANSWERER };
+    const IN_FLIGHT: Self = Self {
+        failed_for_ms: Some(MOMENT_MS),
+        ..Self::ONE_ANSWERER
+    };
 
     const fn gap(most: f64) -> Self {
-        Self { gap_ms: Some((most, most)), ..Self::ONE_ANSWERER }
+        Self {
+            gap_ms: Some((most, most)),
+            ..Self::ONE_ANSWERER
+        }
     }
 
     /// The limits of this row; `None` if there are none.
@@ -71,44 +78,70 @@ impl Limits {
         let hang_ms = contender.hang_timeout.as_secs_f64() * 1000.0;
         let grants_ms = hang_ms + BEYOND_GRANTS_MS;
         // The grants to the old holder have to expire first.
-        let or_grants = |none: (f64, f64)| if majority { (grants_ms, grants_ms) } else { none };
+        let or_grants = |none: (f64, f64)| {
+            if majority {
+                (grants_ms, grants_ms)
+            } else {
+                none
+            }
+        };
         let of_a_hang = || match (contender.fenced(), majority) {
             (_, true) => grants_ms,
             (true, false) => hang_ms + BEYOND_HANG_MS,
             (false, false) => hang_ms + LEASE_MS,
         };
         Some(match (part, fault) {
-            (Part::Fault, Fault::PowerOff) if contender.is_fast() => {
-                Self { gap_ms: Some((30.0, f64::INFINITY)), ..Self::ONE_ANSWERER }
-            }
+            (Part::Fault, Fault::PowerOff) if contender.is_fast() => Self {
+                gap_ms: Some((30.0, f64::INFINITY)),
+                ..Self::ONE_ANSWERER
+            },
             (Part::Fault, Fault::Cable) if contender.is_fast() => Self::ONE_ANSWERER,
-            (Part::Fault, Fault::Terminate) => Self { failed_for_ms: Some(MOMENT_MS), ..Self::gap(20.0) },
+            (Part::Fault, Fault::Terminate) => Self {
+                failed_for_ms: Some(MOMENT_MS),
+                ..Self::gap(20.0)
+            },
             (Part::Fault, Fault::Kill) => Self::gap(20.0),
             (Part::Fault, Fault::NoBackends) => Self::gap(30.0),
             (Part::Fault, Fault::Restart) => {
                 // One takeover and one return.
-                Self { takeovers: Some(2), ..Self::gap(50.0) }
+                Self {
+                    takeovers: Some(2),
+                    ..Self::gap(50.0)
+                }
             }
-            (Part::Fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth) => Self::gap(of_a_hang()),
-            (Part::Fault, Fault::PowerOff | Fault::Cable) => {
-                Self { gap_ms: Some(or_grants((150.0, 220.0))), ..Self::ONE_ANSWERER }
+            (Part::Fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth) => {
+                Self::gap(of_a_hang())
             }
+            (Part::Fault, Fault::PowerOff | Fault::Cable) => Self {
+                gap_ms: Some(or_grants((150.0, 220.0))),
+                ..Self::ONE_ANSWERER
+            },
             (Part::Fault, Fault::CutOff) if majority => Self::gap(grants_ms),
             // With `quorum = "none"` each side has a holder, as with VRRP.
             (Part::Fault, Fault::CutOff) => Self::default(),
-            (Part::End, Fault::CutOff) => {
-                Self { failed: Some(1), two_answerers_s: majority.then_some(0.0), ..Self::default() }
-            }
-            (Part::Fault, Fault::Loss | Fault::HeavyLoss | Fault::Busy) => {
-                Self { takeovers: Some(0), ..Self::ONE_ANSWERER }
-            }
+            (Part::End, Fault::CutOff) => Self {
+                failed: Some(1),
+                two_answerers_s: majority.then_some(0.0),
+                ..Self::default()
+            },
+            (Part::Fault, Fault::Loss | Fault::HeavyLoss | Fault::Busy) => Self {
+                takeovers: Some(0),
+                ..Self::ONE_ANSWERER
+            },
             (Part::Fault, Fault::Scale) => {
                 let time = if majority {
                     Self::gap(hang_ms + 400.0)
                 } else {
-                    Self { times_two_nodes: Some(1.5), ..Self::ONE_ANSWERER }
+                    Self {
+                        times_two_nodes: Some(1.5),
+                        ..Self::ONE_ANSWERER
+                    }
                 };
-                Self { broadcasts: Some(40), successor: Some("ha2"), ..time }
+                Self {
+                    broadcasts: Some(40),
+                    successor: Some("ha2"),
+                    ..time
+                }
             }
             // The stalls are longer than this contender's `hang_timeout`.
             (Part::Fault, Fault::Stalls | Fault::Quota | Fault::StallsPowerOff)
@@ -116,13 +149,19 @@ impl Limits {
             {
                 Self::ONE_ANSWERER
             }
-            (Part::Fault, Fault::Stalls) => {
-                Self { takeovers: Some(0), failed: Some(0), ..Self::ONE_ANSWERER }
-            }
-            (Part::Fault, Fault::Quota) => Self { takeovers: Some(0), ..Self::ONE_ANSWERER },
-            (Part::Fault, Fault::StallsPowerOff) => {
-                Self { beyond_stall_ms: (!majority).then_some(300.0), ..Self::ONE_ANSWERER }
-            }
+            (Part::Fault, Fault::Stalls) => Self {
+                takeovers: Some(0),
+                failed: Some(0),
+                ..Self::ONE_ANSWERER
+            },
+            (Part::Fault, Fault::Quota) => Self {
+                takeovers: Some(0),
+                ..Self::ONE_ANSWERER
+            },
+            (Part::Fault, Fault::StallsPowerOff) => Self {
+                beyond_stall_ms: (!majority).then_some(300.0),
+                ..Self::ONE_ANSWERER
+            },
             (Part::End, Fault::Freeze | Fault::FreezeBoth) => Self::ONE_ANSWERER,
             (
                 Part::End,

@@ -1,12 +1,17 @@
 //! Measures failovers of chinthe and of keepalived + haproxy in the same lab with the same client.
 //!
-//! `cargo bench --bench failover` runs every fault ten times with every contender. It prints medians and maxima and writes all results
-//! as JSON; `-- --help` lists the options. Each run is its own process: it enters a sandbox, starts a cluster, causes a fault of the
-//! holder and ends it. A client opens a connection every 4 ms, and an ARP monitor asks for the VIP every 20 ms.
-//! Runs that measure milliseconds have the machine for themselves. Long faults run at the same time, chinthe apart from keepalived
-//! if they would disturb each other.
+//! `cargo bench --bench failover` runs every fault ten times with every contender. It prints
+//! medians and maxima and writes all results as JSON; `-- --help` lists the options. Each run is
+//! its own process: it enters a sandbox, starts a cluster, causes a fault of the holder and ends
+//! it. A client opens a connection every 4 ms, and an ARP monitor asks for the VIP every 20 ms.
+//! Runs that measure milliseconds have the machine for themselves. Long faults run at the same
+//! time, chinthe apart from keepalived if they would disturb each other.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "no node runs this code"
+)]
 
 mod beat;
 mod broadcasts;
@@ -47,10 +52,20 @@ fn main() -> ExitCode {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [init::ARGUMENT] => return init::main(),
         [sweep::PROBE] => return sweep::probe(),
-        [sweep::ARGUMENT, fault, contender, number, longest, before, after] => {
+        [
+            sweep::ARGUMENT,
+            fault,
+            contender,
+            number,
+            longest,
+            before,
+            after,
+        ] => {
             return sweep::one([fault, contender, number, longest, before, after]);
         }
-        [growth::ARGUMENT, contender, vips, backends] => return exit(growth::one(contender, vips, backends)),
+        [growth::ARGUMENT, contender, vips, backends] => {
+            return exit(growth::one(contender, vips, backends));
+        }
         ["--growth", ref rest @ ..] => {
             let chart = rest.iter().copied().find(|word| *word != "--bench");
             return exit(growth::main(chart).map(|()| ExitCode::SUCCESS));
@@ -76,13 +91,20 @@ fn main() -> ExitCode {
                     return ExitCode::FAILURE;
                 }
             }
-            if report.broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            if report.broken.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            }
         }
         Ok(Request::List) => {
             for fault in FAULTS {
                 println!("{:16} {}", fault.name(), fault.sentence());
             }
-            println!("\n{}", CONTENDERS.map(|contender| contender.name).join(", "));
+            println!(
+                "\n{}",
+                CONTENDERS.map(|contender| contender.name).join(", ")
+            );
             ExitCode::SUCCESS
         }
         Ok(Request::Help) => {
@@ -97,21 +119,31 @@ fn main() -> ExitCode {
 }
 
 fn exit(outcome: anyhow::Result<ExitCode>) -> ExitCode {
-    outcome.inspect_err(|error| eprintln!("error: {error:#}")).unwrap_or(ExitCode::FAILURE)
+    outcome
+        .inspect_err(|error| eprintln!("error: {error:#}"))
+        .unwrap_or(ExitCode::FAILURE)
 }
 
 /// Set this variable to 1 to fail instead of skipping contenders with missing programs.
 const REQUIRE: &str = "CHINTHE_REQUIRE_PEERS";
 
-/// Checks that the VIP of every contender moved and returned. This tests the benchmark, not the speed, which depends on other programs
-/// on the machine.
+/// Checks that the VIP of every contender moved and returned. This tests the benchmark, not the
+/// speed, which depends on other programs on the machine.
 fn smoke(report: &Report, options: &Options) -> ExitCode {
-    let settled = |phase: &Option<Phase>| phase.as_ref().is_some_and(|phase| phase.settled_ms.is_some());
+    let settled = |phase: &Option<Phase>| {
+        phase
+            .as_ref()
+            .is_some_and(|phase| phase.settled_ms.is_some())
+    };
     let well = |run: &&Run| settled(&run.fault_phase) && settled(&run.end_phase);
     let passed = report.runs.iter().filter(well).count();
     let required = env::var(REQUIRE).is_ok_and(|value| value == "1");
     let skipped = if required { 0 } else { report.left_out.len() };
     let failed = options.contenders.len() - passed - skipped;
     println!("{passed} passed, {failed} failed, {skipped} skipped");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

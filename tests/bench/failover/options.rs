@@ -61,8 +61,14 @@ impl Request {
     /// Parses the arguments.
     pub(crate) fn read(arguments: impl Iterator<Item = String>) -> Result<Self, String> {
         let mut options = Options {
-            faults: FAULTS.into_iter().filter(|fault| !fault.is_long()).collect(),
-            contenders: CONTENDERS.into_iter().filter(|contender| !contender.ipv6).collect(),
+            faults: FAULTS
+                .into_iter()
+                .filter(|fault| !fault.is_long())
+                .collect(),
+            contenders: CONTENDERS
+                .into_iter()
+                .filter(|contender| !contender.ipv6)
+                .collect(),
             runs: 10,
             jobs: 1,
             longest: Duration::MAX,
@@ -74,12 +80,17 @@ impl Request {
         };
         let mut arguments = arguments;
         while let Some(argument) = arguments.next() {
-            let mut value = || arguments.next().ok_or(format!("`{argument}` needs a value"));
+            let mut value = || {
+                arguments
+                    .next()
+                    .ok_or(format!("`{argument}` needs a value"))
+            };
             match argument.as_str() {
                 "--faults" => {
                     options.faults = each(&value()?, |name| {
-                        Fault::named(name)
-                            .ok_or_else(|| unknown("fault", name, FAULTS.map(Fault::name).as_slice()))
+                        Fault::named(name).ok_or_else(|| {
+                            unknown("fault", name, FAULTS.map(Fault::name).as_slice())
+                        })
                     })?;
                 }
                 "--contenders" => {
@@ -104,13 +115,19 @@ impl Request {
                     (options.runs, options.jobs) = (1, 1);
                     options.faults = vec![Fault::PowerOff];
                     let names = ["expert-10ms", "none-2-10ms"];
-                    options.contenders.retain(|contender| names.contains(&contender.name));
+                    options
+                        .contenders
+                        .retain(|contender| names.contains(&contender.name));
                 }
                 "--list" => return Ok(Self::List),
                 "--help" | "-h" => return Ok(Self::Help),
                 // Cargo adds this argument.
                 "--bench" => {}
-                other => return Err(format!("`{other}` isn't an option\nhint: --help tells what is")),
+                other => {
+                    return Err(format!(
+                        "`{other}` isn't an option\nhint: --help tells what is"
+                    ));
+                }
             }
         }
         Ok(Self::Run(options))
@@ -129,7 +146,10 @@ fn directory(path: &str) -> Result<PathBuf, String> {
 }
 
 fn number(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|&number| number > 0).ok_or(format!("`{text}` isn't a number above 0"))
+    text.parse()
+        .ok()
+        .filter(|&number| number > 0)
+        .ok_or(format!("`{text}` isn't a number above 0"))
 }
 
 fn unknown(what: &str, name: &str, known: &[&str]) -> String {

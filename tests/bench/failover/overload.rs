@@ -29,26 +29,40 @@ pub(crate) struct Stalls {
 impl Stalls {
     /// The same `seed` gives the same times.
     pub(crate) fn start(machines: &[&Machine], seed: u64) -> io::Result<Self> {
-        let mut stalls = Self { stop: Arc::default(), longest_us: Arc::default(), threads: Vec::new() };
+        let mut stalls = Self {
+            stop: Arc::default(),
+            longest_us: Arc::default(),
+            threads: Vec::new(),
+        };
         for (number, machine) in (1..).zip(machines) {
-            let (network, stop, longest_us) =
-                (network_of(machine)?, Arc::clone(&stalls.stop), Arc::clone(&stalls.longest_us));
+            let (network, stop, longest_us) = (
+                network_of(machine)?,
+                Arc::clone(&stalls.stop),
+                Arc::clone(&stalls.longest_us),
+            );
             let mut random = (seed << 8 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             // True if the stalls are over.
             let mut wait = move |(least, most): (u64, u64)| {
-                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                random = random
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1);
                 let time = Duration::from_millis(least + (random >> 33) % (most - least));
                 holds_within(time, || stop.load(Ordering::Relaxed))
             };
-            stalls.threads.push(thread::Builder::new().name("stalls".into()).spawn(move || {
-                while !wait(RUNNING) {
-                    let (processes, began) = (processes_in(&network), Instant::now());
-                    send(&processes, Signal::STOP);
-                    wait(STALLED);
-                    send(&processes, Signal::CONT);
-                    longest_us.fetch_max(began.elapsed().as_micros() as u64, Ordering::Relaxed);
-                }
-            })?);
+            stalls.threads.push(
+                thread::Builder::new()
+                    .name("stalls".into())
+                    .spawn(move || {
+                        while !wait(RUNNING) {
+                            let (processes, began) = (processes_in(&network), Instant::now());
+                            send(&processes, Signal::STOP);
+                            wait(STALLED);
+                            send(&processes, Signal::CONT);
+                            longest_us
+                                .fetch_max(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+                        }
+                    })?,
+            );
         }
         Ok(stalls)
     }
@@ -80,21 +94,33 @@ fn send(processes: &[Pid], signal: Signal) {
 pub(crate) struct Quota(Vec<PathBuf>);
 
 impl Quota {
-    /// The root of the control groups with the CPU controller, version 1 or 2. `None` if this process can't add a group there.
+    /// The root of the control groups with the CPU controller, version 1 or 2. `None` if this
+    /// process can't add a group there.
     pub(crate) fn root() -> Option<&'static Path> {
         let (first, second) = (Path::new("/sys/fs/cgroup/cpu"), Path::new("/sys/fs/cgroup"));
-        let controllers = fs::read_to_string(second.join("cgroup.subtree_control")).unwrap_or_default();
-        let root = if controllers.split_whitespace().any(|name| name == "cpu") { second } else { first };
-        rustix::fs::access(root.join("cgroup.procs"), rustix::fs::Access::WRITE_OK).is_ok().then_some(root)
+        let controllers =
+            fs::read_to_string(second.join("cgroup.subtree_control")).unwrap_or_default();
+        let root = if controllers.split_whitespace().any(|name| name == "cpu") {
+            second
+        } else {
+            first
+        };
+        rustix::fs::access(root.join("cgroup.procs"), rustix::fs::Access::WRITE_OK)
+            .is_ok()
+            .then_some(root)
     }
 
-    /// Limits the programs of each node, and ends their real-time priority: no quota applies to that.
+    /// Limits the programs of each node, and ends their real-time priority: no quota applies to
+    /// that.
     pub(crate) fn start(machines: &[&Machine]) -> io::Result<Self> {
         let root = Self::root().ok_or(io::ErrorKind::Unsupported)?;
         let mut quota = Self(Vec::new());
         for machine in machines {
             let network = network_of(machine)?;
-            let number: String = network.to_string_lossy().matches(char::is_numeric).collect();
+            let number: String = network
+                .to_string_lossy()
+                .matches(char::is_numeric)
+                .collect();
             let group = root.join(format!("chinthe-bench-{number}"));
             fs::create_dir_all(&group)?;
             quota.0.push(group.clone());
@@ -117,7 +143,10 @@ impl Drop for Quota {
     fn drop(&mut self) {
         for group in &self.0 {
             // Only an empty group can be removed. One that stays has no effect on other programs.
-            for process in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
+            for process in fs::read_to_string(group.join("cgroup.procs"))
+                .unwrap_or_default()
+                .lines()
+            {
                 let _ = fs::write(group.with_file_name("cgroup.procs"), process);
             }
             let _ = fs::remove_dir(group);
@@ -134,12 +163,16 @@ fn end_realtime_priority(thread: i32) {
 
 /// The name of a machine's network namespace.
 fn network_of(machine: &Machine) -> io::Result<PathBuf> {
-    machine.namespace().within(|| fs::read_link("/proc/thread-self/ns/net"))
+    machine
+        .namespace()
+        .within(|| fs::read_link("/proc/thread-self/ns/net"))
 }
 
-/// The processes in a network namespace. The benchmark's own process enters it at times, and doesn't count.
+/// The processes in a network namespace. The benchmark's own process enters it at times, and
+/// doesn't count.
 fn processes_in(network: &Path) -> Vec<Pid> {
-    let is_there = |id: &i32| fs::read_link(format!("/proc/{id}/ns/net")).is_ok_and(|name| name == network);
+    let is_there =
+        |id: &i32| fs::read_link(format!("/proc/{id}/ns/net")).is_ok_and(|name| name == network);
     numbers_in("/proc")
         .filter(is_there)
         .filter_map(Pid::from_raw)

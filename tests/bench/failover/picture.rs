@@ -17,7 +17,11 @@ const FAULTS: [(&str, &str); 6] = [
 
 /// The charted contenders with their titles and colours.
 const CONTENDERS: [(&str, &str, &str); 3] = [
-    ("post", "keepalived + haproxy, tutorial, interval 2 s", "#c3cad2"),
+    (
+        "post",
+        "keepalived + haproxy, tutorial, interval 2 s",
+        "#c3cad2",
+    ),
     ("expert", "the same, tuned, interval 100 ms", "#7b8794"),
     ("none-2", "chinthe, interval 100 ms", "#b3261e"),
 ];
@@ -30,12 +34,25 @@ const GAP: f64 = 12.0;
 /// The chart's range in milliseconds. The scale is logarithmic.
 const RANGE: (f64, f64) = (1.0, 10_000.0);
 
-/// The sizes in the chart of the fault `scale`, each with its contenders in the order of [`SCALE_LEGEND`].
+/// The sizes in the chart of the fault `scale`, each with its contenders in the order of
+/// [`SCALE_LEGEND`].
 const SIZES: [(&str, [&str; 4]); 4] = [
-    ("2 nodes; 3 with a majority", ["expert", "none-2", "majority-3-250ms", "majority-3"]),
-    ("8 nodes", ["expert-8", "none-8", "majority-8-250ms", "majority-8"]),
-    ("16 nodes", ["expert-16", "none-16", "majority-16-250ms", "majority-16"]),
-    ("32 nodes", ["expert-32", "none-32", "majority-32-250ms", "majority-32"]),
+    (
+        "2 nodes; 3 with a majority",
+        ["expert", "none-2", "majority-3-250ms", "majority-3"],
+    ),
+    (
+        "8 nodes",
+        ["expert-8", "none-8", "majority-8-250ms", "majority-8"],
+    ),
+    (
+        "16 nodes",
+        ["expert-16", "none-16", "majority-16-250ms", "majority-16"],
+    ),
+    (
+        "32 nodes",
+        ["expert-32", "none-32", "majority-32-250ms", "majority-32"],
+    ),
 ];
 const SCALE_LEGEND: [(&str, &str); 4] = [
     ("keepalived", "#7b8794"),
@@ -50,34 +67,70 @@ type Group<'a> = (&'a str, Vec<Option<&'a Summary>>);
 /// An SVG document with the medians of the usual faults.
 pub(crate) fn faults(report: &Report) -> String {
     let groups = FAULTS.map(|(fault, title)| {
-        (title, CONTENDERS.iter().map(|(contender, ..)| row(report, fault, contender)).collect())
+        (
+            title,
+            CONTENDERS
+                .iter()
+                .map(|(contender, ..)| row(report, fault, contender))
+                .collect(),
+        )
     });
     let legend = CONTENDERS.map(|(_, title, colour)| (title, colour));
     let note = |row: &Summary| {
-        if row.two_answerers_s.median > 1.0 { ", and two holders".into() } else { String::new() }
+        if row.two_answerers_s.median > 1.0 {
+            ", and two holders".into()
+        } else {
+            String::new()
+        }
     };
-    draw("The longest time without an answer for clients", &groups, &legend, note)
+    draw(
+        "The longest time without an answer for clients",
+        &groups,
+        &legend,
+        note,
+    )
 }
 
 /// An SVG document with the medians of a power-off, by the number of nodes.
 pub(crate) fn scale(report: &Report) -> String {
     let groups = SIZES.map(|(title, contenders)| {
-        (title, contenders.iter().map(|contender| row(report, "scale", contender)).collect())
+        (
+            title,
+            contenders
+                .iter()
+                .map(|contender| row(report, "scale", contender))
+                .collect(),
+        )
     });
     let note = |row: &Summary| format!(", {:.0} broadcasts", row.broadcasts.median);
-    draw("Time without an answer after a power-off, interval 100 ms", &groups, &SCALE_LEGEND, note)
+    draw(
+        "Time without an answer after a power-off, interval 100 ms",
+        &groups,
+        &SCALE_LEGEND,
+        note,
+    )
 }
 
-/// An SVG document with CPU time and memory by the size of the configuration. Each row has keepalived + haproxy, then chinthe.
+/// An SVG document with CPU time and memory by the size of the configuration. Each row has
+/// keepalived + haproxy, then chinthe.
 pub(crate) fn growth(rows: &[(String, [Sample; 2])]) -> String {
     let colours = [SCALE_LEGEND[0].1, SCALE_LEGEND[1].1];
     let mut body = String::new();
-    for (left, heading, is_cpu) in
-        [(LEFT - 50.0, "CPU, % of a core", true), (LEFT + 270.0, "memory, MB", false)]
-    {
+    for (left, heading, is_cpu) in [
+        (LEFT - 50.0, "CPU, % of a core", true),
+        (LEFT + 270.0, "memory, MB", false),
+    ] {
         let figure = |sample: &Sample| if is_cpu { sample.cpu } else { sample.megabytes };
-        let largest = rows.iter().flat_map(|(_, both)| both).map(figure).fold(0.0, f64::max);
-        let _ = writeln!(body, r#"<text x="{left}" y="{}">{heading}</text>"#, TOP - 8.0);
+        let largest = rows
+            .iter()
+            .flat_map(|(_, both)| both)
+            .map(figure)
+            .fold(0.0, f64::max);
+        let _ = writeln!(
+            body,
+            r#"<text x="{left}" y="{}">{heading}</text>"#,
+            TOP - 8.0
+        );
         let mut y = TOP;
         for (title, both) in rows {
             if is_cpu {
@@ -111,10 +164,14 @@ pub(crate) fn growth(rows: &[(String, [Sample; 2])]) -> String {
 
 /// The first row of a fault and contender is about the fault, the second one about its end.
 fn row<'a>(report: &'a Report, fault: &str, contender: &str) -> Option<&'a Summary> {
-    report.rows.iter().find(|row| row.fault == fault && row.contender == contender)
+    report
+        .rows
+        .iter()
+        .find(|row| row.fault == fault && row.contender == contender)
 }
 
-/// `entries` are the titles and colours of the legend. `note` is what follows the time beside a bar.
+/// `entries` are the titles and colours of the legend. `note` is what follows the time beside a
+/// bar.
 fn draw(
     heading: &str,
     groups: &[Group<'_>],
@@ -124,8 +181,11 @@ fn draw(
     let mut body = String::new();
     let mut y = TOP;
     for (title, rows) in groups {
-        let bars: Vec<(&Summary, &str)> =
-            rows.iter().zip(entries).filter_map(|(row, (_, colour))| Some(((*row)?, *colour))).collect();
+        let bars: Vec<(&Summary, &str)> = rows
+            .iter()
+            .zip(entries)
+            .filter_map(|(row, (_, colour))| Some(((*row)?, *colour)))
+            .collect();
         if bars.is_empty() {
             continue;
         }
@@ -155,8 +215,15 @@ fn draw(
     let mut legend = String::new();
     let mut left = 12.0;
     for (title, colour) in entries {
-        let _ = writeln!(legend, r#"<rect x="{left:.0}" y="30" width="10" height="10" fill="{colour}"/>"#);
-        let _ = writeln!(legend, r#"<text x="{:.0}" y="39">{title}</text>"#, left + 15.0);
+        let _ = writeln!(
+            legend,
+            r#"<rect x="{left:.0}" y="30" width="10" height="10" fill="{colour}"/>"#
+        );
+        let _ = writeln!(
+            legend,
+            r#"<text x="{:.0}" y="39">{title}</text>"#,
+            left + 15.0
+        );
         left += 40.0 + title.len() as f64 * 6.6;
     }
     format!(

@@ -116,14 +116,15 @@ pub(crate) struct Phase {
     pub(crate) gap_ms: f64,
     /// The start of the gap, after the start of the phase.
     pub(crate) gap_after_ms: f64,
-    /// The longest time in which the client sent no request because the machine was busy. A gap that isn't longer may not be caused by
-    /// the cluster.
+    /// The longest time in which the client sent no request because the machine was busy. A gap
+    /// that isn't longer may not be caused by the cluster.
     pub(crate) client_late_ms: f64,
     /// The number of completed requests.
     pub(crate) requests: usize,
     /// The number of failed requests.
     pub(crate) failed: usize,
-    /// The time from the end of the first failed request to the start of the last one. 0 if all were in flight at the same moment.
+    /// The time from the end of the first failed request to the start of the last one. 0 if all
+    /// were in flight at the same moment.
     pub(crate) failed_for_ms: f64,
     /// The seconds in which two machines answered the same ARP request.
     pub(crate) two_answerers_s: f64,

@@ -30,18 +30,32 @@ impl Rival {
     pub(crate) fn start_on(machine: &Machine, files: Files) -> Result<Self, LabError> {
         let life = Life::begin(machine, &files)?;
         let node = machine.name().to_owned();
-        let mut rival =
-            Self { node, files, life, keepalived_runs: false, haproxy_runs: false, former_takeovers: 0 };
+        let mut rival = Self {
+            node,
+            files,
+            life,
+            keepalived_runs: false,
+            haproxy_runs: false,
+            former_takeovers: 0,
+        };
         rival.start()?;
         Ok(rival)
     }
 
     /// Starts the programs that don't run.
     pub(crate) fn start(&mut self) -> Result<(), LabError> {
-        let arguments = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
+        let arguments = |words: &[&str]| {
+            words
+                .iter()
+                .map(|&word| word.to_owned())
+                .collect::<Vec<_>>()
+        };
         if !self.haproxy_runs {
             let arguments = arguments(&["-db", "-f", "/run/haproxy.cfg"]);
-            self.order(&Order::Start { program: HAPROXY.into(), arguments })?;
+            self.order(&Order::Start {
+                program: HAPROXY.into(),
+                arguments,
+            })?;
             self.haproxy_runs = true;
         }
         if !self.keepalived_runs {
@@ -52,7 +66,10 @@ impl Rival {
                 "--use-file",
                 "/run/keepalived.conf",
             ]);
-            self.order(&Order::Start { program: KEEPALIVED.into(), arguments })?;
+            self.order(&Order::Start {
+                program: KEEPALIVED.into(),
+                arguments,
+            })?;
             self.keepalived_runs = true;
         }
         Ok(())
@@ -111,7 +128,9 @@ impl Rival {
 
     /// The resources that both have used.
     pub(crate) fn cost(&mut self) -> Result<Cost, LabError> {
-        match self.order(&Order::Cost { programs: vec![KEEPALIVED.into(), HAPROXY.into()] })? {
+        match self.order(&Order::Cost {
+            programs: vec![KEEPALIVED.into(), HAPROXY.into()],
+        })? {
             Answer::Cost(cost) => Ok(cost),
             other @ (Answer::Done | Answer::Failed(_)) => Err(self.failed(format!("{other:?}"))),
         }
@@ -120,12 +139,19 @@ impl Rival {
     /// The number of keepalived's transitions to MASTER.
     pub(crate) fn takeovers(&self, machine: &Machine) -> u64 {
         let log = fs::read(machine.run_folder().join("keepalived.log")).unwrap_or_default();
-        let latest = String::from_utf8_lossy(&log).matches("Entering MASTER STATE").count();
+        let latest = String::from_utf8_lossy(&log)
+            .matches("Entering MASTER STATE")
+            .count();
         self.former_takeovers + latest as u64
     }
 
     fn signal(&mut self, program: &str, signal: Signal, all: bool) -> Result<(), LabError> {
-        self.order(&Order::Signal { program: program.into(), signal: signal.as_raw(), all }).map(drop)
+        self.order(&Order::Signal {
+            program: program.into(),
+            signal: signal.as_raw(),
+            all,
+        })
+        .map(drop)
     }
 
     fn order(&mut self, order: &Order) -> Result<Answer, LabError> {
@@ -137,7 +163,10 @@ impl Rival {
     }
 
     fn failed(&self, problem: String) -> LabError {
-        LabError::Answer { node: self.node.clone(), problem }
+        LabError::Answer {
+            node: self.node.clone(),
+            problem,
+        }
     }
 }
 
@@ -150,15 +179,24 @@ struct Life {
 
 impl Life {
     fn begin(machine: &Machine, files: &Files) -> Result<Self, LabError> {
-        let failed =
-            |source| LabError::System { doing: format!("start the programs of {}", machine.name()), source };
+        let failed = |source| LabError::System {
+            doing: format!("start the programs of {}", machine.name()),
+            source,
+        };
         let folder = machine.run_folder();
         fs::write(folder.join("keepalived.conf"), &files.keepalived).map_err(failed)?;
         fs::write(folder.join("haproxy.cfg"), &files.haproxy).map_err(failed)?;
         let program = std::env::current_exe().map_err(failed)?;
         let mut first = machine
             .command("unshare")
-            .args(["--pid", "--mount", "--fork", "--kill-child", "--mount-proc", "--"])
+            .args([
+                "--pid",
+                "--mount",
+                "--fork",
+                "--kill-child",
+                "--mount-proc",
+                "--",
+            ])
             .arg(program)
             .arg(init::ARGUMENT)
             .stdin(Stdio::piped())
@@ -166,7 +204,11 @@ impl Life {
             .spawn()
             .map_err(failed)?;
         match (first.stdin.take(), first.stdout.take()) {
-            (Some(orders), Some(answers)) => Ok(Self { first, orders, answers: BufReader::new(answers) }),
+            (Some(orders), Some(answers)) => Ok(Self {
+                first,
+                orders,
+                answers: BufReader::new(answers),
+            }),
             (None, _) | (_, None) => Err(failed(io::ErrorKind::BrokenPipe.into())),
         }
     }

@@ -14,8 +14,9 @@ use crate::record::{Idle, Run};
 use crate::stage::{Stage, pause};
 use crate::trial::Trial;
 
-/// The position of the fault in the advertisement interval changes by this part of it between runs. With the golden section, few runs are
-/// already evenly distributed. The first one is in the middle.
+/// The position of the fault in the advertisement interval changes by this part of it between runs.
+/// With the golden section, few runs are already evenly distributed. The first one is in the
+/// middle.
 const SHIFT: f64 = 0.618_034;
 
 /// The time of stalls before a power-off.
@@ -26,10 +27,21 @@ pub(crate) const LOGS: &str = "CHINTHE_BENCH_LOGS";
 
 /// Runs it.
 pub(crate) fn run(sandbox: Sandbox, trial: &Trial) -> Result<Run, Box<dyn Error>> {
-    let Trial { fault, contender, number, longest: _, turn } = *trial;
+    let Trial {
+        fault,
+        contender,
+        number,
+        longest: _,
+        turn,
+    } = *trial;
     let mut stage = Stage::start(sandbox, trial)?;
     pause(turn.wait());
-    let noise = stage.noise(&contender, contender.interval.mul_f64((0.5 + number as f64 * SHIFT).fract()))?;
+    let noise = stage.noise(
+        &contender,
+        contender
+            .interval
+            .mul_f64((0.5 + number as f64 * SHIFT).fract()),
+    )?;
     let mut run = Run {
         fault: fault.name().into(),
         contender: contender.name.into(),

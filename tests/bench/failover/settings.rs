@@ -18,8 +18,8 @@ const POST_HA1: &str = include_str!("../../fixtures/post/keepalived-ha1.conf");
 const POST_HA2: &str = include_str!("../../fixtures/post/keepalived-ha2.conf");
 const POST_HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
 
-/// Whether health checks and connections have the programs' usual times. Timeouts of 50 ms don't suit stalled nodes, and the checks
-/// of 32 nodes every 100 ms would be most of the machine's load.
+/// Whether health checks and connections have the programs' usual times. Timeouts of 50 ms don't
+/// suit stalled nodes, and the checks of 32 nodes every 100 ms would be most of the machine's load.
 fn has_usual_checks(fault: Fault) -> bool {
     fault.is_overload() || fault == Fault::Scale
 }
@@ -28,28 +28,38 @@ fn has_usual_checks(fault: Fault) -> bool {
 pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<Files> {
     match contender.kind {
         Kind::Post => {
-            // With the typographic quotes of the original, keepalived doesn't find the command and never checks haproxy.
+            // With the typographic quotes of the original, keepalived doesn't find the command and
+            // never checks haproxy.
             let keepalived = if node == 0 { POST_HA1 } else { POST_HA2 }.replace(['“', '”'], "\"");
-            Some(Files { keepalived, haproxy: POST_HAPROXY.into() })
+            Some(Files {
+                keepalived,
+                haproxy: POST_HAPROXY.into(),
+            })
         }
         Kind::Expert => {
-            let (mut keepalived, mut haproxy) = (expert(node, contender.interval), EXPERT_HAPROXY.to_owned());
+            let (mut keepalived, mut haproxy) =
+                (expert(node, contender.interval), EXPERT_HAPROXY.to_owned());
             if has_usual_checks(fault) {
-                haproxy = haproxy
-                    .replace(" 50ms", " 5s")
-                    .replace("inter 100ms fastinter 20ms downinter 100ms fall 2", "inter 2s fall 3");
+                haproxy = haproxy.replace(" 50ms", " 5s").replace(
+                    "inter 100ms fastinter 20ms downinter 100ms fall 2",
+                    "inter 2s fall 3",
+                );
             }
             if fault.is_overload() {
                 // With it, keepalived would take a whole core from the other labs after a stall.
                 keepalived = keepalived.replace("    vrrp_rt_priority 60\n", "");
             }
-            Some(Files { keepalived, haproxy })
+            Some(Files {
+                keepalived,
+                haproxy,
+            })
         }
         Kind::Chinthe { .. } => None,
     }
 }
 
-/// A tuned keepalived: VRRP 3, real-time priority, no swapping, and an immediate reaction to a dead haproxy.
+/// A tuned keepalived: VRRP 3, real-time priority, no swapping, and an immediate reaction to a dead
+/// haproxy.
 fn expert(node: usize, interval: Duration) -> String {
     let state = if node == 0 { "MASTER" } else { "BACKUP" };
     let (name, priority, seconds) = (node + 1, 254 - node, interval.as_secs_f64());
@@ -129,19 +139,34 @@ check = { type = "tcp", interval = "100ms", timeout = "50ms", fall = 2, rise = 2
 /// The configuration of chinthe, with the same checks and timeouts as the expert's files.
 pub(crate) fn chinthe(contender: &Contender, fault: Fault) -> String {
     let nodes = 1..=contender.nodes;
-    let addresses: String =
-        nodes.clone().map(|node| format!("ha{node} = \"192.168.56.{}\"\n", 20 + node)).collect();
-    let priorities: Vec<String> = nodes.map(|node| format!("ha{node} = {}", 106 - node)).collect();
+    let addresses: String = nodes
+        .clone()
+        .map(|node| format!("ha{node} = \"192.168.56.{}\"\n", 20 + node))
+        .collect();
+    let priorities: Vec<String> = nodes
+        .map(|node| format!("ha{node} = {}", 106 - node))
+        .collect();
     let quorum = match contender.quorum() {
         Quorum::None => String::new(),
-        Quorum::Majority => format!("quorum = \"majority\"\nexpected_nodes = {}\n", contender.nodes),
+        Quorum::Majority => format!(
+            "quorum = \"majority\"\nexpected_nodes = {}\n",
+            contender.nodes
+        ),
     };
     let hang_timeout = match contender.hang_timeout {
         HANG_TIMEOUT => String::new(),
         other => format!("hang_timeout = \"{}ms\"\n", other.as_millis()),
     };
-    let times = if has_usual_checks(fault) { "" } else { SHORT_TIMES };
-    let (prefix, listen) = if contender.ipv6 { (64, "[::]") } else { (24, "0.0.0.0") };
+    let times = if has_usual_checks(fault) {
+        ""
+    } else {
+        SHORT_TIMES
+    };
+    let (prefix, listen) = if contender.ipv6 {
+        (64, "[::]")
+    } else {
+        (24, "0.0.0.0")
+    };
     format!(
         "[cluster]
 name = \"bench\"

@@ -34,13 +34,15 @@ pub(crate) struct Mark {
     answered: Option<Instant>,
 }
 
-/// The time limit for the start of a cluster. The tutorial's configuration takes three of its long intervals.
+/// The time limit for the start of a cluster. The tutorial's configuration takes three of its long
+/// intervals.
 const START: Duration = Duration::from_secs(30);
 /// A cluster has recovered after serving for this long.
 const CALM: Duration = Duration::from_millis(400);
 /// The time before a fault in which the usual gaps are measured.
 const NOISE: Duration = Duration::from_millis(600);
-/// The timeout of a request. TCP repeats a lost SYN after a second, so an outage is measured with new connections.
+/// The timeout of a request. TCP repeats a lost SYN after a second, so an outage is measured with
+/// new connections.
 const TIMEOUT: Duration = Duration::from_millis(200);
 /// The timeout of a request to overloaded nodes: longer than a stall.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,31 +53,62 @@ impl Stage {
         let (contender, target) = (&trial.contender, trial.contender.target());
         let cluster = Cluster::start(sandbox, contender, trial.fault)?;
         let arp_monitor = cluster.lab().arp_monitor(target.ip())?;
-        let broadcasts = Broadcasts::open(cluster.lab().machine("monitor")?)
-            .map_err(|source| LabError::System { doing: "count broadcasts".into(), source })?;
+        let broadcasts = Broadcasts::open(cluster.lab().machine("monitor")?).map_err(|source| {
+            LabError::System {
+                doing: "count broadcasts".into(),
+                source,
+            }
+        })?;
         let is_overloaded = trial.fault.is_overload();
-        let timeout = if is_overloaded { OVERLOAD_TIMEOUT } else { TIMEOUT };
-        let plan = ClientPlan { target, interval: trial.pace(), timeout };
+        let timeout = if is_overloaded {
+            OVERLOAD_TIMEOUT
+        } else {
+            TIMEOUT
+        };
+        let plan = ClientPlan {
+            target,
+            interval: trial.pace(),
+            timeout,
+        };
         let client = cluster.lab().client(plan)?;
-        let stage = Self { client, arp_monitor, broadcasts, is_overloaded, cluster };
+        let stage = Self {
+            client,
+            arp_monitor,
+            broadcasts,
+            is_overloaded,
+            cluster,
+        };
         let lab = stage.cluster.lab();
-        lab.wait_for("ha1 to hold the VIP and to serve", START, || stage.is_settled(|name| name == HOLDER))?;
+        lab.wait_for("ha1 to hold the VIP and to serve", START, || {
+            stage.is_settled(|name| name == HOLDER)
+        })?;
         if contender.is_ours() {
             for node in lab.nodes() {
-                lab.wait_for(&format!("{} to be ready", node.name()), START, || is_ready(node))?;
+                lab.wait_for(&format!("{} to be ready", node.name()), START, || {
+                    is_ready(node)
+                })?;
             }
         }
         Ok(stage)
     }
 
-    /// Measures the usual gaps, then waits for a position in the holder's advertisement interval. Returns the longest gap.
-    pub(crate) fn noise(&self, contender: &Contender, shift: Duration) -> Result<Duration, Box<dyn Error>> {
+    /// Measures the usual gaps, then waits for a position in the holder's advertisement interval.
+    /// Returns the longest gap.
+    pub(crate) fn noise(
+        &self,
+        contender: &Contender,
+        shift: Duration,
+    ) -> Result<Duration, Box<dyn Error>> {
         let since = Instant::now();
         pause(NOISE);
         let lab = self.cluster.lab();
         if contender.kind != Kind::Post {
             // These nodes use unicast, which the capture doesn't see.
-            await_beat(lab.machine("web1")?, lab.machine(HOLDER)?, contender.interval * 3)?;
+            await_beat(
+                lab.machine("web1")?,
+                lab.machine(HOLDER)?,
+                contender.interval * 3,
+            )?;
         }
         pause(shift);
         Ok(self.client.gap(since))
@@ -97,8 +130,8 @@ impl Stage {
         }
     }
 
-    /// Waits until a `wanted` holder answers alone and serves the client, within the limits of `watch`. Returns the measurements since
-    /// `mark`.
+    /// Waits until a `wanted` holder answers alone and serves the client, within the limits of
+    /// `watch`. Returns the measurements since `mark`.
     pub(crate) fn watch(&self, mark: &Mark, watch: Watch, wanted: impl Fn(&str) -> bool) -> Phase {
         let left = |time: Duration| time.saturating_sub(mark.at.elapsed());
         let mut settled = None;
@@ -113,21 +146,39 @@ impl Stage {
         // Requests that started before the mark belong to the time before.
         let since = mark.at.checked_sub(TIMEOUT).unwrap_or(mark.at);
         let exchanges = self.client.exchanges(since);
-        let ended = || exchanges.iter().filter(|exchange| exchange.ended >= mark.at);
+        let ended = || {
+            exchanges
+                .iter()
+                .filter(|exchange| exchange.ended >= mark.at)
+        };
         let failed = || ended().filter(|exchange| exchange.outcome.is_err());
-        let answers = ended().filter(|exchange| exchange.outcome.is_ok()).map(|exchange| exchange.ended);
+        let answers = ended()
+            .filter(|exchange| exchange.outcome.is_ok())
+            .map(|exchange| exchange.ended);
         let (gap, gap_from) = longest(mark.answered.unwrap_or(mark.at), answers, mark.at + lasted);
         let questions = self.arp_monitor.requests() - mark.questions;
         let doubles = self.arp_monitor.double_answers() - mark.doubles;
         let last_begun = failed().map(|exchange| exchange.started).max();
         let first_ended = failed().map(|exchange| exchange.ended).min();
-        let spread = last_begun.zip(first_ended).map(|(last, first)| last.saturating_duration_since(first));
-        let mut begun: Vec<Instant> =
-            exchanges.iter().map(|exchange| exchange.started).filter(|started| *started >= since).collect();
+        let spread = last_begun
+            .zip(first_ended)
+            .map(|(last, first)| last.saturating_duration_since(first));
+        let mut begun: Vec<Instant> = exchanges
+            .iter()
+            .map(|exchange| exchange.started)
+            .filter(|started| *started >= since)
+            .collect();
         begun.sort();
         // Requests that are still open started later and aren't waited for.
-        let late = begun.windows(2).map(|pair| pair[1].saturating_duration_since(pair[0])).max();
-        let spans = self.arp_monitor.spans().into_iter().filter(|span| span.first >= mark.at);
+        let late = begun
+            .windows(2)
+            .map(|pair| pair[1].saturating_duration_since(pair[0]))
+            .max();
+        let spans = self
+            .arp_monitor
+            .spans()
+            .into_iter()
+            .filter(|span| span.first >= mark.at);
         let mut new_holders: Vec<String> = spans.map(|span| span.answerer).collect();
         new_holders.dedup();
         Phase {
@@ -153,7 +204,9 @@ impl Stage {
     }
 
     fn is_settled(&self, wanted: impl Fn(&str) -> bool) -> bool {
-        let Some(since) = Instant::now().checked_sub(CALM) else { return false };
+        let Some(since) = Instant::now().checked_sub(CALM) else {
+            return false;
+        };
         let answerers = self.arp_monitor.answerers(since);
         let is_served = if self.is_overloaded {
             self.client.answered_since(since)
@@ -165,10 +218,16 @@ impl Stage {
 }
 
 /// The longest gap and its start. A gap may still last.
-fn longest(first: Instant, answers: impl Iterator<Item = Instant>, now: Instant) -> (Duration, Instant) {
+fn longest(
+    first: Instant,
+    answers: impl Iterator<Item = Instant>,
+    now: Instant,
+) -> (Duration, Instant) {
     let mut answers: Vec<Instant> = answers.chain([first, now]).collect();
     answers.sort();
-    let gaps = answers.windows(2).map(|pair| (pair[1].saturating_duration_since(pair[0]), pair[0]));
+    let gaps = answers
+        .windows(2)
+        .map(|pair| (pair[1].saturating_duration_since(pair[0]), pair[0]));
     gaps.max().unwrap_or((Duration::ZERO, first))
 }
 

@@ -30,17 +30,29 @@ const MOST_OUTPUT: u64 = 4 * 1024 * 1024;
 
 /// Runs everything that is selected and possible on this machine.
 pub(crate) fn sweep(options: &Options) -> Report {
-    let mut report = Report { host: peers::host(), ..Report::default() };
+    let mut report = Report {
+        host: peers::host(),
+        ..Report::default()
+    };
     let batches = batches(options, &mut report.left_out);
     for LeftOut { what, why } in &report.left_out {
         println!("left out: {what}: {why}");
     }
     let trials = batches.iter().map(|batch| batch.trials.len()).sum();
-    println!("{trials} runs, about {:.0} minutes", (plan::estimate(&batches).as_secs_f64() / 60.0).ceil());
+    println!(
+        "{trials} runs, about {:.0} minutes",
+        (plan::estimate(&batches).as_secs_f64() / 60.0).ceil()
+    );
     if options.longest < Duration::MAX {
         println!("no fault lasts longer than {} s", options.longest.as_secs());
     }
-    let mut course = Course { options, began: Instant::now(), trials, made: 0, report };
+    let mut course = Course {
+        options,
+        began: Instant::now(),
+        trials,
+        made: 0,
+        report,
+    };
     for batch in &batches {
         course = course.make(batch);
     }
@@ -135,25 +147,29 @@ fn write(report: &Report, to: &Path) -> io::Result<()> {
 /// Removes runs that aren't possible on this machine.
 fn batches(options: &Options, left_out: &mut Vec<LeftOut>) -> Vec<Batch> {
     if let Some(why) = peers::missing_for_all() {
-        left_out.extend(
-            options
-                .contenders
-                .iter()
-                .map(|contender| LeftOut { what: contender.name.into(), why: why.clone() }),
-        );
+        left_out.extend(options.contenders.iter().map(|contender| LeftOut {
+            what: contender.name.into(),
+            why: why.clone(),
+        }));
         return Vec::new();
     }
     let mut contenders = Vec::new();
     for contender in &options.contenders {
         match peers::missing_for(contender) {
-            Some(why) => left_out.push(LeftOut { what: contender.name.into(), why }),
+            Some(why) => left_out.push(LeftOut {
+                what: contender.name.into(),
+                why,
+            }),
             None => contenders.push(*contender),
         }
     }
     let mut faults = Vec::new();
     for fault in &options.faults {
         match peers::missing_for_fault(*fault) {
-            Some(why) => left_out.push(LeftOut { what: fault.name().into(), why }),
+            Some(why) => left_out.push(LeftOut {
+                what: fault.name().into(),
+                why,
+            }),
             None => faults.push(*fault),
         }
     }
@@ -165,13 +181,22 @@ fn note(report: &mut Report, trial: &Trial, outcome: Result<Run, String>) {
     match outcome {
         Ok(run) => {
             let phase = |phase: &Phase| {
-                let late = if phase.settled_ms.is_none() { ", unsettled" } else { "" };
+                let late = if phase.settled_ms.is_none() {
+                    ", unsettled"
+                } else {
+                    ""
+                };
                 format!(
                     "{:.0} ms, {} failed, two for {:.2} s{late}",
                     phase.gap_ms, phase.failed, phase.two_answerers_s
                 )
             };
-            let phases: Vec<String> = run.fault_phase.iter().chain(&run.end_phase).map(phase).collect();
+            let phases: Vec<String> = run
+                .fault_phase
+                .iter()
+                .chain(&run.end_phase)
+                .map(phase)
+                .collect();
             let idle: Vec<String> = run
                 .idle
                 .iter()
@@ -183,7 +208,12 @@ fn note(report: &mut Report, trial: &Trial, outcome: Result<Run, String>) {
         Err(error) => {
             println!("{name}: broken: {error}");
             let (fault, contender) = (trial.fault.name().into(), trial.contender.name.into());
-            report.broken.push(Broken { fault, contender, run: trial.number, error });
+            report.broken.push(Broken {
+                fault,
+                contender,
+                run: trial.number,
+                error,
+            });
         }
     }
 }
@@ -217,13 +247,17 @@ fn perform(trial: &Trial, logs: Option<&Path>) -> Result<Run, String> {
     if !status.success() {
         return Err(format!("{output}\n{status}"));
     }
-    let run = output.lines().find_map(|line| serde_json::from_str(line).ok());
+    let run = output
+        .lines()
+        .find_map(|line| serde_json::from_str(line).ok());
     run.ok_or(output)
 }
 
 /// Whether the process ended in time.
 fn finish(child: &mut Child, timeout: Duration) -> bool {
-    let ended = holds_within(timeout, || child.try_wait().is_ok_and(|status| status.is_some()));
+    let ended = holds_within(timeout, || {
+        child.try_wait().is_ok_and(|status| status.is_some())
+    });
     if !ended {
         // An error means that it has already ended.
         let _ = child.kill();
@@ -236,12 +270,22 @@ fn finish(child: &mut Child, timeout: Duration) -> bool {
 pub(crate) fn print(report: &Report, options: &Options) {
     let host = &report.host;
     println!("{}", table::table(&report.runs));
-    println!("Two figures are the median and the maximum; a limit below the noise is read as that noise.");
-    println!("{} cores, Linux {}, {}, {}", host.cores, host.kernel, host.keepalived, host.haproxy);
+    println!(
+        "Two figures are the median and the maximum; a limit below the noise is read as that noise."
+    );
+    println!(
+        "{} cores, Linux {}, {}, {}",
+        host.cores, host.kernel, host.keepalived, host.haproxy
+    );
     if host.debug_build {
         println!("chinthe was built without optimisation: no figures to quote");
     }
-    println!("{} runs in {:.1} min: {}", report.runs.len(), report.took_s / 60.0, options.output.display());
+    println!(
+        "{} runs in {:.1} min: {}",
+        report.runs.len(),
+        report.took_s / 60.0,
+        options.output.display()
+    );
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

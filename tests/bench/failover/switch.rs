@@ -8,13 +8,17 @@ use chinthe_lab::LabError;
 /// Drops all packets between `node` and `others`. Other machines are not affected.
 pub(crate) fn cut_off(node: &str, others: &[&str]) -> Result<(), LabError> {
     let others = set(others);
-    apply(&format!("iifname \"{node}\" oifname {others} drop; iifname {others} oifname \"{node}\" drop"))
+    apply(&format!(
+        "iifname \"{node}\" oifname {others} drop; iifname {others} oifname \"{node}\" drop"
+    ))
 }
 
 /// Drops so many per cent of the packets between `nodes`, independently for each receiver.
 pub(crate) fn lose(nodes: &[&str], percent: u8) -> Result<(), LabError> {
     let nodes = set(nodes);
-    apply(&format!("iifname {nodes} oifname {nodes} numgen random mod 100 < {percent} drop"))
+    apply(&format!(
+        "iifname {nodes} oifname {nodes} numgen random mod 100 < {percent} drop"
+    ))
 }
 
 /// Removes all rules.
@@ -34,11 +38,22 @@ fn set(names: &[&str]) -> String {
 }
 
 fn nft(script: &str) -> Result<(), LabError> {
-    let failed = |source| LabError::System { doing: "change the switch's rules by nft".into(), source };
-    let mut child = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().map_err(failed)?;
+    let failed = |source| LabError::System {
+        doing: "change the switch's rules by nft".into(),
+        source,
+    };
+    let mut child = Command::new("nft")
+        .args(["-f", "-"])
+        .stdin(Stdio::piped())
+        .spawn()
+        .map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(script.as_bytes()).map_err(failed)?;
     }
     let status = child.wait().map_err(failed)?;
-    if status.success() { Ok(()) } else { Err(failed(io::Error::other(format!("nft: {status}\n{script}")))) }
+    if status.success() {
+        Ok(())
+    } else {
+        Err(failed(io::Error::other(format!("nft: {status}\n{script}"))))
+    }
 }

@@ -11,7 +11,9 @@ impl Spread {
     fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
-        let Some(&most) = values.last() else { return Self::default() };
+        let Some(&most) = values.last() else {
+            return Self::default();
+        };
         let middle = values.len() / 2;
         let median = if values.len() % 2 == 1 {
             values[middle]
@@ -46,7 +48,13 @@ impl<'a> Row<'a> {
         };
         let phases: Vec<&Phase> = runs.iter().filter_map(phase).collect();
         let noise = Spread::of(runs.iter().map(|run| run.noise_ms));
-        (!phases.is_empty()).then_some(Self { contender, fault, part, noise, phases })
+        (!phases.is_empty()).then_some(Self {
+            contender,
+            fault,
+            part,
+            noise,
+            phases,
+        })
     }
 
     /// `two_nodes` is the median gap of two nodes with the same fault.
@@ -58,7 +66,11 @@ impl<'a> Row<'a> {
             quorum: self.contender.quorum(),
             interval_ms: self.contender.interval.as_secs_f64() * 1000.0,
             runs: self.phases.len(),
-            unsettled: self.phases.iter().filter(|phase| phase.settled_ms.is_none()).count(),
+            unsettled: self
+                .phases
+                .iter()
+                .filter(|phase| phase.settled_ms.is_none())
+                .count(),
             noise_ms: self.noise,
             gap_ms: self.spread(|phase| phase.gap_ms),
             client_late_ms: self.spread(|phase| phase.client_late_ms),
@@ -67,7 +79,11 @@ impl<'a> Row<'a> {
             takeovers: self.spread(|phase| phase.takeovers as f64),
             broadcasts: self.spread(|phase| phase.broadcasts as f64),
             longest_stall_ms: self.spread(|phase| phase.longest_stall_ms),
-            new_holders: self.phases.iter().flat_map(|phase| phase.new_holders.clone()).collect(),
+            new_holders: self
+                .phases
+                .iter()
+                .flat_map(|phase| phase.new_holders.clone())
+                .collect(),
             limit: self.limits().map(|limits| limits.to_string()),
             breaches: self.breaches(two_nodes),
         }
@@ -83,7 +99,9 @@ impl<'a> Row<'a> {
 
     /// The exceeded limits. A limit below the usual gaps is replaced by these.
     fn breaches(&self, two_nodes: Option<f64>) -> Vec<String> {
-        let Some(limits) = self.limits() else { return Vec::new() };
+        let Some(limits) = self.limits() else {
+            return Vec::new();
+        };
         let mut breaches = Vec::new();
         let mut check = |what: &str, value: f64, limit: Option<f64>| {
             if let Some(limit) = limit.filter(|&limit| value > limit) {
@@ -91,26 +109,59 @@ impl<'a> Row<'a> {
             }
         };
         let (gap, noise) = (self.spread(|phase| phase.gap_ms), self.noise);
-        check("median gap", gap.median, limits.gap_ms.map(|(median, _)| median.max(noise.median)));
-        check("longest gap", gap.most, limits.gap_ms.map(|(_, most)| most.max(noise.most)));
-        let lasted = self.spread(|phase| phase.failed_for_ms).most;
-        check("failed for ms", lasted, limits.failed_for_ms.map(|limit| limit.max(noise.most)));
-        let failed = self.spread(|phase| phase.failed as f64).most;
-        check("failed", failed, limits.failed.map(|limit| limit as f64));
-        check("two for s", self.spread(|phase| phase.two_answerers_s).most, limits.two_answerers_s);
-        let takeovers = self.spread(|phase| phase.takeovers as f64).most;
-        check("takeovers", takeovers, limits.takeovers.map(|limit| limit as f64));
-        let broadcasts = self.spread(|phase| phase.broadcasts as f64).most;
-        check("broadcasts", broadcasts, limits.broadcasts.map(|limit| limit as f64));
         check(
             "median gap",
             gap.median,
-            limits.times_two_nodes.zip(two_nodes).map(|(times, gap)| times * gap),
+            limits.gap_ms.map(|(median, _)| median.max(noise.median)),
         );
-        let beyond = self.spread(|phase| phase.gap_ms - phase.longest_stall_ms).most;
+        check(
+            "longest gap",
+            gap.most,
+            limits.gap_ms.map(|(_, most)| most.max(noise.most)),
+        );
+        let lasted = self.spread(|phase| phase.failed_for_ms).most;
+        check(
+            "failed for ms",
+            lasted,
+            limits.failed_for_ms.map(|limit| limit.max(noise.most)),
+        );
+        let failed = self.spread(|phase| phase.failed as f64).most;
+        check("failed", failed, limits.failed.map(|limit| limit as f64));
+        check(
+            "two for s",
+            self.spread(|phase| phase.two_answerers_s).most,
+            limits.two_answerers_s,
+        );
+        let takeovers = self.spread(|phase| phase.takeovers as f64).most;
+        check(
+            "takeovers",
+            takeovers,
+            limits.takeovers.map(|limit| limit as f64),
+        );
+        let broadcasts = self.spread(|phase| phase.broadcasts as f64).most;
+        check(
+            "broadcasts",
+            broadcasts,
+            limits.broadcasts.map(|limit| limit as f64),
+        );
+        check(
+            "median gap",
+            gap.median,
+            limits
+                .times_two_nodes
+                .zip(two_nodes)
+                .map(|(times, gap)| times * gap),
+        );
+        let beyond = self
+            .spread(|phase| phase.gap_ms - phase.longest_stall_ms)
+            .most;
         check("beyond the stall", beyond, limits.beyond_stall_ms);
         if let Some(successor) = limits.successor {
-            let others = self.phases.iter().filter(|phase| phase.new_holders != [successor]).count();
+            let others = self
+                .phases
+                .iter()
+                .filter(|phase| phase.new_holders != [successor])
+                .count();
             check("runs with another successor", others as f64, Some(0.0));
         }
         breaches
@@ -130,8 +181,14 @@ impl fmt::Display for Limits {
         parts.extend(self.failed_for_ms.map(|_| "in flight".into()));
         parts.extend(self.failed.map(|limit| format!("{limit} failed")));
         parts.extend(self.takeovers.map(|limit| format!("{limit} takeovers")));
-        parts.extend(self.times_two_nodes.map(|times| format!("{times} × two nodes")));
-        parts.extend(self.beyond_stall_ms.map(|limit| format!("stall + {limit} ms")));
+        parts.extend(
+            self.times_two_nodes
+                .map(|times| format!("{times} × two nodes")),
+        );
+        parts.extend(
+            self.beyond_stall_ms
+                .map(|limit| format!("stall + {limit} ms")),
+        );
         parts.extend(self.broadcasts.map(|limit| format!("{limit} broadcasts")));
         parts.extend(self.successor.map(str::to_owned));
         f.write_str(&parts.join(", "))
@@ -155,8 +212,16 @@ const HEADER: [&str; 15] = [
     "limit",
     "",
 ];
-const IDLE_HEADER: [&str; 8] =
-    ["contender", "quorum", "every", "runs", "holder CPU %", "others CPU %", "RSS MiB", "PSS MiB"];
+const IDLE_HEADER: [&str; 8] = [
+    "contender",
+    "quorum",
+    "every",
+    "runs",
+    "holder CPU %",
+    "others CPU %",
+    "RSS MiB",
+    "PSS MiB",
+];
 
 /// All rows except those of idle nodes.
 pub(crate) fn summaries(runs: &[Run]) -> Vec<Summary> {
@@ -164,8 +229,10 @@ pub(crate) fn summaries(runs: &[Run]) -> Vec<Summary> {
     for fault in FAULTS {
         let suffered = suffered(runs, fault);
         for part in [Part::Fault, Part::End] {
-            let rows: Vec<Row<'_>> =
-                suffered.iter().filter_map(|(who, runs)| Row::of(runs, *who, fault, part)).collect();
+            let rows: Vec<Row<'_>> = suffered
+                .iter()
+                .filter_map(|(who, runs)| Row::of(runs, *who, fault, part))
+                .collect();
             let two_nodes = rows.iter().find(|row| row.contender.name == "none-2");
             let two_nodes = two_nodes.map(|row| row.spread(|phase| phase.gap_ms).median);
             summaries.extend(rows.iter().map(|row| row.summary(two_nodes)));
@@ -187,7 +254,11 @@ pub(crate) fn table(runs: &[Run]) -> String {
     }
     let idle = suffered(runs, Fault::Idle);
     if !idle.is_empty() {
-        head(&mut text, "nothing happens: checks every 100 ms, no client", &IDLE_HEADER);
+        head(
+            &mut text,
+            "nothing happens: checks every 100 ms, no client",
+            &IDLE_HEADER,
+        );
         for (contender, runs) in &idle {
             idle_row(&mut text, contender, runs);
         }
@@ -201,7 +272,11 @@ fn suffered(runs: &[Run], fault: Fault) -> Vec<(Contender, Vec<&Run>)> {
         let chosen = |run: &&Run| run.fault == fault.name() && run.contender == contender.name;
         (contender, runs.iter().filter(chosen).collect::<Vec<_>>())
     };
-    CONTENDERS.into_iter().map(of).filter(|(_, runs)| !runs.is_empty()).collect()
+    CONTENDERS
+        .into_iter()
+        .map(of)
+        .filter(|(_, runs)| !runs.is_empty())
+        .collect()
 }
 
 fn title(fault: Fault, part: Part) -> String {
@@ -234,7 +309,11 @@ fn print(to: &mut String, row: &Summary) {
             &row.failed.to_string(),
             &format!("{:.2}", row.two_answerers_s),
             &row.takeovers.to_string(),
-            &row.new_holders.iter().map(String::as_str).collect::<Vec<_>>().join(" "),
+            &row.new_holders
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(" "),
             &row.broadcasts.to_string(),
             &row.longest_stall_ms.to_string(),
             row.limit.as_deref().unwrap_or_default(),
@@ -244,8 +323,15 @@ fn print(to: &mut String, row: &Summary) {
 }
 
 fn idle_row(to: &mut String, contender: &Contender, runs: &[&Run]) {
-    let holder = Spread::of(runs.iter().filter_map(|run| Some(run.idle.first()?.cpu_percent)));
-    let others = Spread::of(runs.iter().flat_map(|run| run.idle.iter().skip(1)).map(|node| node.cpu_percent));
+    let holder = Spread::of(
+        runs.iter()
+            .filter_map(|run| Some(run.idle.first()?.cpu_percent)),
+    );
+    let others = Spread::of(
+        runs.iter()
+            .flat_map(|run| run.idle.iter().skip(1))
+            .map(|node| node.cpu_percent),
+    );
     let nodes = || runs.iter().flat_map(|run| &run.idle);
     line(
         to,
@@ -277,5 +363,9 @@ fn add(to: &mut String, text: fmt::Arguments<'_>) {
 }
 
 fn short(value: f64) -> String {
-    if value.fract() == 0.0 { format!("{value:.0}") } else { format!("{value:.1}") }
+    if value.fract() == 0.0 {
+        format!("{value:.0}")
+    } else {
+        format!("{value:.1}")
+    }
 }

@@ -17,8 +17,8 @@ pub(crate) struct Trial {
     pub(crate) turn: Turn,
 }
 
-/// The turns of labs that share the machine but measure milliseconds. The faults happen one after the other, when all labs are up, and
-/// no lab ends before the last one.
+/// The turns of labs that share the machine but measure milliseconds. The faults happen one after
+/// the other, when all labs are up, and no lab ends before the last one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Turn {
     /// The number of labs before this one.
@@ -31,7 +31,10 @@ impl Turn {
     /// The turns of several labs in the order of their start.
     pub(crate) fn all(labs: usize) -> impl Iterator<Item = Self> {
         let labs = labs as u32;
-        (0..labs).map(move |before| Self { before, after: labs - before - 1 })
+        (0..labs).map(move |before| Self {
+            before,
+            after: labs - before - 1,
+        })
     }
 
     /// The waiting time of a started lab before its turn.
@@ -68,7 +71,10 @@ pub(crate) struct Watch {
 
 impl Watch {
     const fn exactly(time: Duration) -> Self {
-        Self { least: time, most: time }
+        Self {
+            least: time,
+            most: time,
+        }
     }
 }
 
@@ -82,7 +88,8 @@ const VERY_LOSSY: Duration = Duration::from_secs(300);
 const BUSY: Duration = Duration::from_secs(600);
 /// The duration of an overload.
 const OVERLOADED: Duration = Duration::from_secs(60);
-/// The time after a power-off in which broadcasts are counted. It includes the announcements that are repeated after a second.
+/// The time after a power-off in which broadcasts are counted. It includes the announcements that
+/// are repeated after a second.
 const COUNTED: Duration = Duration::from_millis(1500);
 /// The duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(12);
@@ -128,11 +135,20 @@ impl Trial {
             Fault::Busy => exactly(BUSY),
             Fault::Idle => exactly(IDLE),
             Fault::Stalls | Fault::Quota => exactly(OVERLOADED),
-            Fault::Scale => Watch { least: COUNTED, most },
-            Fault::StallsPowerOff => Watch { least: COUNTED, most: most * 2 },
+            Fault::Scale => Watch {
+                least: COUNTED,
+                most,
+            },
+            Fault::StallsPowerOff => Watch {
+                least: COUNTED,
+                most: most * 2,
+            },
             Fault::Restart => match self.contender.kind {
                 Kind::Post => Watch::exactly(most),
-                Kind::Expert | Kind::Chinthe { .. } => Watch { least: RESTARTED, most: most.max(RESTARTED) },
+                Kind::Expert | Kind::Chinthe { .. } => Watch {
+                    least: RESTARTED,
+                    most: most.max(RESTARTED),
+                },
             },
             Fault::Terminate
             | Fault::Kill
@@ -140,7 +156,10 @@ impl Trial {
             | Fault::NoProxy
             | Fault::NoBackends
             | Fault::PowerOff
-            | Fault::Cable => Watch { least: AFTERWARDS, most },
+            | Fault::Cable => Watch {
+                least: AFTERWARDS,
+                most,
+            },
         }
     }
 
@@ -166,7 +185,10 @@ impl Trial {
             (_, Kind::Post) => self.contender.patience(),
             (_, Kind::Expert | Kind::Chinthe { .. }) => AT_HOME,
         };
-        Some(Watch { least, most: least.max(HOME) })
+        Some(Watch {
+            least,
+            most: least.max(HOME),
+        })
     }
 
     /// The time between two connections of the client.
@@ -189,10 +211,12 @@ impl Trial {
         })
     }
 
-    /// The runs at the same time: all contenders for long faults and for results in seconds. `None` if the run has the machine for itself.
+    /// The runs at the same time: all contenders for long faults and for results in seconds. `None`
+    /// if the run has the machine for itself.
     pub(crate) fn shares(&self) -> Option<Company> {
         let fault = match self.fault {
-            // After a long SIGSTOP, the expert's keepalived uses a whole core for a second, because of its real-time priority.
+            // After a long SIGSTOP, the expert's keepalived uses a whole core for a second, because
+            // of its real-time priority.
             Fault::Freeze | Fault::FreezeBoth | Fault::Loss | Fault::HeavyLoss
                 if self.contender.is_ours() =>
             {
@@ -228,7 +252,9 @@ impl Trial {
 
     /// The expected duration.
     pub(crate) fn estimate(&self) -> Duration {
-        let end = self.watch_of_the_end().map_or(Duration::ZERO, |watch| watch.least);
+        let end = self
+            .watch_of_the_end()
+            .map_or(Duration::ZERO, |watch| watch.least);
         // keepalived needs three intervals for its start, a failover, and the return.
         let turn = self.turn.wait() + self.turn.stay();
         self.watch().least + end + BESIDE + turn + self.contender.interval * 6
@@ -236,14 +262,25 @@ impl Trial {
 
     /// The time limit.
     pub(crate) fn deadline(&self) -> Duration {
-        self.watch().most + self.watch_of_the_end().map_or(Duration::ZERO, |watch| watch.most) + MOST_BESIDE
+        self.watch().most
+            + self
+                .watch_of_the_end()
+                .map_or(Duration::ZERO, |watch| watch.most)
+            + MOST_BESIDE
     }
 
     /// The arguments of the run's process.
     pub(crate) fn words(&self) -> [String; 6] {
         let (number, longest) = (self.number.to_string(), self.longest.as_secs().to_string());
         let (before, after) = (self.turn.before.to_string(), self.turn.after.to_string());
-        [self.fault.name().into(), self.contender.name.into(), number, longest, before, after]
+        [
+            self.fault.name().into(),
+            self.contender.name.into(),
+            number,
+            longest,
+            before,
+            after,
+        ]
     }
 
     /// Parses these arguments.
@@ -254,7 +291,10 @@ impl Trial {
             contender: Contender::named(contender)?,
             number: number.parse().ok()?,
             longest: Duration::from_secs(longest.parse().ok()?),
-            turn: Turn { before: before.parse().ok()?, after: after.parse().ok()? },
+            turn: Turn {
+                before: before.parse().ok()?,
+                after: after.parse().ok()?,
+            },
         })
     }
 }

@@ -73,7 +73,11 @@ impl Contender {
         match self {
             Self::Haproxy | Self::HaproxySplice => "haproxy",
             Self::Nginx => "nginx",
-            Self::Direct | Self::Tokio | Self::Chinthe | Self::ChintheCubic | Self::ChintheWith(..) => "",
+            Self::Direct
+            | Self::Tokio
+            | Self::Chinthe
+            | Self::ChintheCubic
+            | Self::ChintheWith(..) => "",
         }
     }
 
@@ -120,18 +124,37 @@ impl Running {
         let command = match contender {
             Contender::Direct => {
                 let address = *backends.first().context("no backend")?;
-                return Ok(Self { contender, address, child: None });
+                return Ok(Self {
+                    contender,
+                    address,
+                    child: None,
+                });
             }
             Contender::Haproxy => haproxy(&["splice-auto"], threads, address, backends, &folder)?,
-            Contender::HaproxySplice => {
-                haproxy(&["splice-request", "splice-response"], threads, address, backends, &folder)?
-            }
-            Contender::Nginx => nginx(["", "", "tcp_nodelay on;"], threads, address, backends, &folder)?,
+            Contender::HaproxySplice => haproxy(
+                &["splice-request", "splice-response"],
+                threads,
+                address,
+                backends,
+                &folder,
+            )?,
+            Contender::Nginx => nginx(
+                ["", "", "tcp_nodelay on;"],
+                threads,
+                address,
+                backends,
+                &folder,
+            )?,
             Contender::Tokio => tokio(threads, address, backends)?,
             Contender::Chinthe => chinthe(["", ""], 1, threads, address, backends, &folder)?,
-            Contender::ChintheCubic => {
-                chinthe(["congestion_control = \"cubic\"", ""], 2, threads, address, backends, &folder)?
-            }
+            Contender::ChintheCubic => chinthe(
+                ["congestion_control = \"cubic\"", ""],
+                2,
+                threads,
+                address,
+                backends,
+                &folder,
+            )?,
             Contender::ChintheWith(number, option) => {
                 chinthe(["", option], number, threads, address, backends, &folder)?
             }
@@ -139,7 +162,8 @@ impl Running {
         Self::spawn(contender, address, command, &folder)
     }
 
-    /// Starts nginx or chinthe as a proxy for UDP. nginx gets the configuration that is fastest for `job`.
+    /// Starts nginx or chinthe as a proxy for UDP. nginx gets the configuration that is fastest for
+    /// `job`.
     pub(crate) fn start_udp(
         contender: Contender,
         job: Job,
@@ -151,10 +175,20 @@ impl Running {
         let folder = folder.join(contender.name());
         fs::create_dir_all(&folder)?;
         let command = if contender == Contender::Nginx {
-            // The usual setting for DNS ends a session with its reply. Clients that keep their socket are
-            // faster without it.
-            let server = if job == Job::Connections { "proxy_responses 1;" } else { "" };
-            nginx(["multi_accept on;", "udp", server], threads, address, backends, &folder)?
+            // The usual setting for DNS ends a session with its reply. Clients that keep their
+            // socket are faster without it.
+            let server = if job == Job::Connections {
+                "proxy_responses 1;"
+            } else {
+                ""
+            };
+            nginx(
+                ["multi_accept on;", "udp", server],
+                threads,
+                address,
+                backends,
+                &folder,
+            )?
         } else {
             let service = "protocol = \"udp\"\ncheck = { type = \"none\" }";
             chinthe(["", service], 1, threads, address, backends, &folder)?
@@ -162,11 +196,25 @@ impl Running {
         Self::spawn(contender, address, command, &folder)
     }
 
-    fn spawn(contender: Contender, address: SocketAddr, mut command: Command, folder: &Path) -> Result<Self> {
+    fn spawn(
+        contender: Contender,
+        address: SocketAddr,
+        mut command: Command,
+        folder: &Path,
+    ) -> Result<Self> {
         let words = File::create(folder.join("words"))?;
-        command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words);
-        let child = command.spawn().with_context(|| format!("{} can't be started", contender.name()))?;
-        Ok(Self { contender, address, child: Some(child) })
+        command
+            .stdin(Stdio::null())
+            .stdout(words.try_clone()?)
+            .stderr(words);
+        let child = command
+            .spawn()
+            .with_context(|| format!("{} can't be started", contender.name()))?;
+        Ok(Self {
+            contender,
+            address,
+            child: Some(child),
+        })
     }
 
     /// The contender's processes; none for direct connections.
@@ -174,7 +222,8 @@ impl Running {
         self.child.as_ref().map(|child| Family::of(child.id()))
     }
 
-    /// Waits until `serves` is true. The error has the contender's output, from its files in `folder`.
+    /// Waits until `serves` is true. The error has the contender's output, from its files in
+    /// `folder`.
     pub(crate) fn wait_until(
         &mut self,
         mut serves: impl FnMut() -> Result<bool>,
@@ -184,14 +233,20 @@ impl Running {
         while !serves()? {
             if !self.is_alive() || Instant::now() > deadline {
                 let words = fs::read_to_string(folder.join(self.contender.name()).join("words"));
-                bail!("{} doesn't serve:\n{}", self.contender.name(), words.unwrap_or_default());
+                bail!(
+                    "{} doesn't serve:\n{}",
+                    self.contender.name(),
+                    words.unwrap_or_default()
+                );
             }
         }
         Ok(())
     }
 
     fn is_alive(&mut self) -> bool {
-        self.child.as_mut().is_none_or(|child| matches!(child.try_wait(), Ok(None)))
+        self.child
+            .as_mut()
+            .is_none_or(|child| matches!(child.try_wait(), Ok(None)))
     }
 }
 
@@ -264,8 +319,12 @@ fn haproxy(
     folder: &Path,
 ) -> Result<Command> {
     let options = lines(options.iter().map(|option| format!("    option {option}")));
-    let servers =
-        lines(backends.iter().enumerate().map(|(i, backend)| format!("    server web{i} {backend}")));
+    let servers = lines(
+        backends
+            .iter()
+            .enumerate()
+            .map(|(i, backend)| format!("    server web{i} {backend}")),
+    );
     let text = format!(
         "global\n    nbthread {threads}\n    maxconn 9800\n    maxpipes 64\n\
          defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{options}\
@@ -278,7 +337,8 @@ fn haproxy(
     Ok(command)
 }
 
-/// The first argument has additions to the `events` block, the `listen` directive and the `server` block.
+/// The first argument has additions to the `events` block, the `listen` directive and the `server`
+/// block.
 fn nginx(
     [events, listen, server]: [&str; 3],
     threads: usize,
@@ -286,13 +346,19 @@ fn nginx(
     backends: &[SocketAddr],
     folder: &Path,
 ) -> Result<Command> {
-    let servers = lines(backends.iter().map(|backend| format!("        server {backend};")));
+    let servers = lines(
+        backends
+            .iter()
+            .map(|backend| format!("        server {backend};")),
+    );
     let module = ["/usr/lib/nginx/modules", "/usr/lib64/nginx/modules"]
         .iter()
         .map(|modules| Path::new(modules).join("ngx_stream_module.so"))
         .find(|module| module.is_file());
     // Without this file the module is built in.
-    let module = module.map(|module| format!("load_module {};\n", module.display())).unwrap_or_default();
+    let module = module
+        .map(|module| format!("load_module {};\n", module.display()))
+        .unwrap_or_default();
     let folder = folder.display();
     let text = format!(
         "{module}daemon off;\nworker_processes {threads};\nworker_rlimit_nofile 20000;\n\
@@ -304,13 +370,22 @@ fn nginx(
     let file = format!("{folder}/nginx.conf");
     fs::write(&file, text)?;
     let mut command = Command::new("nginx");
-    command.arg("-p").arg(folder.to_string()).arg("-e").arg("stderr").arg("-c").arg(file);
+    command
+        .arg("-p")
+        .arg(folder.to_string())
+        .arg("-e")
+        .arg("stderr")
+        .arg("-c")
+        .arg(file);
     Ok(command)
 }
 
 fn tokio(threads: usize, address: SocketAddr, backends: &[SocketAddr]) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg(crate::copy::ROLE).arg(threads.to_string()).arg(address.to_string());
+    command
+        .arg(crate::copy::ROLE)
+        .arg(threads.to_string())
+        .arg(address.to_string());
     command.args(backends.iter().map(SocketAddr::to_string));
     Ok(command)
 }
@@ -326,12 +401,9 @@ fn chinthe(
     let secret = folder.join("secret");
     fs::write(&secret, [b's'; 32])?;
     fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
-    let servers = lines(
-        backends
-            .iter()
-            .enumerate()
-            .map(|(i, backend)| format!("[[service.backend]]\nname = \"web{i}\"\naddress = \"{backend}\"")),
-    );
+    let servers = lines(backends.iter().enumerate().map(|(i, backend)| {
+        format!("[[service.backend]]\nname = \"web{i}\"\naddress = \"{backend}\"")
+    }));
     // Its own loopback address, because another node or benchmark may use the same ports.
     let run = std::process::id() % 250;
     let text = format!(
@@ -346,7 +418,9 @@ fn chinthe(
     let file = folder.join("chinthe.toml");
     fs::write(&file, text)?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
-    command.args(["run", "--node", "bench", "--config"]).arg(file);
+    command
+        .args(["run", "--node", "bench", "--config"])
+        .arg(file);
     Ok(command)
 }
 

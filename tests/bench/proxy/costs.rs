@@ -1,7 +1,8 @@
 //! What options of a service cost: `cargo bench --bench proxy -- --costs`.
 //!
-//! They work once per connection, so the load is their worst case: a new connection for each request. The log goes to a file.
-//! Many short rounds find small differences on a machine whose speed changes.
+//! They work once per connection, so the load is their worst case: a new connection for each
+//! request. The log goes to a file. Many short rounds find small differences on a machine whose
+//! speed changes.
 
 use std::time::Duration;
 
@@ -37,9 +38,17 @@ pub(crate) fn main(options: &Options) -> Result<()> {
         let [cpu, rate] = [0, 1].map(|figure| {
             let mut ratios = rounds.map(|round| round[index][figure] / round[0][figure]);
             ratios.sort_by(f64::total_cmp);
-            format!("{:.3} ({:.2} to {:.2})", ratios[ROUNDS / 2], ratios[ROUNDS / 4], ratios[3 * ROUNDS / 4])
+            format!(
+                "{:.3} ({:.2} to {:.2})",
+                ratios[ROUNDS / 2],
+                ratios[ROUNDS / 4],
+                ratios[3 * ROUNDS / 4]
+            )
         });
-        println!("{:22} CPU per connection {cpu}, connections per second {rate}", contender.name());
+        println!(
+            "{:22} CPU per connection {cpu}, connections per second {rate}",
+            contender.name()
+        );
     }
     Ok(())
 }
@@ -47,11 +56,16 @@ pub(crate) fn main(options: &Options) -> Result<()> {
 /// The CPU time of all threads per connection, and the connections per second.
 fn measure(bench: &mut Bench<'_>, index: usize) -> Result<[f64; 2]> {
     let family = bench.running[index].family().context("no process")?;
-    bench.load.open(Job::Connections, bench.running[index].address, CLIENTS)?;
+    bench
+        .load
+        .open(Job::Connections, bench.running[index].address, CLIENTS)?;
     bench.load.run(Until::Over(WINDOW / 4))?;
     let before = family.cpu()?;
     let seen = bench.load.run(Until::Over(WINDOW))?;
     let cpu = family.cpu()?.saturating_sub(before);
     bench.load.close()?;
-    Ok([cpu.as_secs_f64() / seen.count as f64, seen.count as f64 / seen.elapsed.as_secs_f64()])
+    Ok([
+        cpu.as_secs_f64() / seen.count as f64,
+        seen.count as f64 / seen.elapsed.as_secs_f64(),
+    ])
 }

@@ -1,8 +1,8 @@
-//! Counts the instructions of a request and of a connection with valgrind. Unlike times, they don't depend on other programs on the
-//! machine.
+//! Counts the instructions of a request and of a connection with valgrind. Unlike times, they don't
+//! depend on other programs on the machine.
 //!
-//! This program starts itself again under valgrind as the proxy. The difference between a short and a longer run is the cost of the
-//! additional requests, without start and end.
+//! This program starts itself again under valgrind as the proxy. The difference between a short and
+//! a longer run is the cost of the additional requests, without start and end.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -27,7 +27,10 @@ const SERVICE: ServiceId = ServiceId(0);
 const BACKEND: BackendId = BackendId(0);
 
 /// The recorded numbers of instructions.
-const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bench/proxy/instructions.txt");
+const RECORD: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/bench/proxy/instructions.txt"
+);
 
 /// The allowed difference from the record. Another compiler can change some percent.
 const TOLERANCE: f64 = 0.10;
@@ -38,8 +41,8 @@ const MANY: usize = 1200;
 
 /// The number of measurements.
 const RUNS: usize = 5;
-/// How often the measurements are repeated while the result differs from the record. Events that arrive one by one instead of
-/// together can cost a whole series of runs more, but not all series.
+/// How often the measurements are repeated while the result differs from the record. Events that
+/// arrive one by one instead of together can cost a whole series of runs more, but not all series.
 const SERIES: usize = 6;
 
 /// Counts the instructions and compares them with the record, or writes a new one.
@@ -48,10 +51,13 @@ pub(crate) fn main(record: bool, folder: &Path) -> Result<()> {
         return missing("valgrind");
     }
     if record {
-        let text = Counts::default().measure(folder)?.iter().fold(String::new(), |mut all, (name, found)| {
-            let _ = writeln!(all, "{name} {found}");
-            all
-        });
+        let text = Counts::default().measure(folder)?.iter().fold(
+            String::new(),
+            |mut all, (name, found)| {
+                let _ = writeln!(all, "{name} {found}");
+                all
+            },
+        );
         fs::write(RECORD, &text)?;
         println!("recorded:\n{text}");
         return Ok(());
@@ -63,7 +69,10 @@ pub(crate) fn main(record: bool, folder: &Path) -> Result<()> {
         wrong.clear();
         for (name, found) in counts.measure(folder)? {
             let line = recorded.lines().find_map(|line| line.strip_prefix(name));
-            let expected: u64 = line.with_context(|| format!("no record of `{name}`"))?.trim().parse()?;
+            let expected: u64 = line
+                .with_context(|| format!("no record of `{name}`"))?
+                .trim()
+                .parse()?;
             let ratio = found as f64 / expected as f64;
             println!("a {name}: {found} instructions, {ratio:.3} of the {expected} on record");
             if !(1.0 - TOLERANCE..=1.0 + TOLERANCE).contains(&ratio) {
@@ -83,8 +92,8 @@ pub(crate) fn main(record: bool, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The lowest instruction counts so far. Events that arrive together cost less, so the lowest count of a run is the closest to
-/// the cost of the code alone.
+/// The lowest instruction counts so far. Events that arrive together cost less, so the lowest count
+/// of a run is the closest to the cost of the code alone.
 #[derive(Default)]
 struct Counts {
     few: Option<u64>,
@@ -106,13 +115,19 @@ impl Counts {
             }
         }
         let each = |many: Option<u64>| {
-            many.unwrap_or_default().saturating_sub(self.few.unwrap_or_default()) / (MANY - FEW) as u64
+            many.unwrap_or_default()
+                .saturating_sub(self.few.unwrap_or_default())
+                / (MANY - FEW) as u64
         };
-        Ok([("request", each(self.many_requests)), ("connection", each(self.many_connections))])
+        Ok([
+            ("request", each(self.many_requests)),
+            ("connection", each(self.many_connections)),
+        ])
     }
 }
 
-/// The instructions of a run with so many requests on one connection and so many connections with one request each.
+/// The instructions of a run with so many requests on one connection and so many connections with
+/// one request each.
 fn count(requests: usize, connections: usize, folder: &Path) -> Result<u64> {
     let backend = backend()?;
     let out = folder.join("callgrind");
@@ -127,7 +142,10 @@ fn count(requests: usize, connections: usize, folder: &Path) -> Result<u64> {
         .context("valgrind")?;
     let mut address = String::new();
     BufReader::new(valgrind.stdout.take().context("its output")?).read_line(&mut address)?;
-    let address: SocketAddr = address.trim().parse().context("the proxy under valgrind didn't start")?;
+    let address: SocketAddr = address
+        .trim()
+        .parse()
+        .context("the proxy under valgrind didn't start")?;
 
     let mut client = connect(address)?;
     for _ in 0..requests {
@@ -143,9 +161,15 @@ fn count(requests: usize, connections: usize, folder: &Path) -> Result<u64> {
     }
     // The proxy stops at the end of its input.
     drop(valgrind.stdin.take());
-    ensure!(valgrind.wait()?.success(), "the proxy under valgrind failed");
+    ensure!(
+        valgrind.wait()?.success(),
+        "the proxy under valgrind failed"
+    );
     let text = fs::read_to_string(&out)?;
-    let total = text.lines().find_map(|line| line.strip_prefix("totals:").or(line.strip_prefix("summary:")));
+    let total = text.lines().find_map(|line| {
+        line.strip_prefix("totals:")
+            .or(line.strip_prefix("summary:"))
+    });
     Ok(total.context("valgrind counted nothing")?.trim().parse()?)
 }
 
@@ -182,10 +206,15 @@ fn backend() -> Result<SocketAddr> {
 
 /// Runs the counted proxy. It prints its address and stops at the end of its input.
 pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
-    let [backend] = arguments else { bail!("one backend") };
+    let [backend] = arguments else {
+        bail!("one backend")
+    };
     let bind = |socket: &socket2::Socket, address: SocketAddr| socket.bind(&address.into());
     let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 64, None, bind)?;
-    let address = listener.local_addr()?.as_socket().context("no IP address")?;
+    let address = listener
+        .local_addr()?
+        .as_socket()
+        .context("no IP address")?;
     let minute = Duration::from_secs(60);
     let plan = Plan {
         services: vec![ServicePlan {
@@ -198,26 +227,52 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
             keepalive: None,
             logged: None,
             source_limits: SourceLimits::default(),
-            timeouts: Timeouts { connect: minute, client: minute, server: minute, queue: minute },
+            timeouts: Timeouts {
+                connect: minute,
+                client: minute,
+                server: minute,
+                queue: minute,
+            },
             backends: vec![BACKEND],
         }],
     };
-    let settings =
-        config::Proxy { workers: None, max_connections: None, backlog: 64, congestion_control: None };
-    let proxy = Proxy::start(plan, vec![vec![(SERVICE, listener)]], settings, |_| {}, |_| {})?;
+    let settings = config::Proxy {
+        workers: None,
+        max_connections: None,
+        backlog: 64,
+        congestion_control: None,
+    };
+    let proxy = Proxy::start(
+        plan,
+        vec![vec![(SERVICE, listener)]],
+        settings,
+        |_| {},
+        |_| {},
+    )?;
     let target = Target::new(BACKEND, backend.parse()?, 1);
-    let pool = Pool { targets: vec![target], ..Pool::default() };
+    let pool = Pool {
+        targets: vec![target],
+        ..Pool::default()
+    };
     let before = proxy.loop_counts();
     proxy.set_pools(Pools::from([(SERVICE, pool)]));
     // Two rounds of the worker's loop: the current one and the one that reads the change.
-    while proxy.loop_counts().iter().zip(&before).any(|(now, before)| *now < before + 2) {
+    while proxy
+        .loop_counts()
+        .iter()
+        .zip(&before)
+        .any(|(now, before)| *now < before + 2)
+    {
         std::thread::park_timeout(Duration::from_millis(50));
     }
     println!("{address}");
     std::io::stdin().read_to_end(&mut Vec::new())?;
     let counters = proxy.stop(Duration::from_secs(5));
     ensure!(
-        counters.services[&SERVICE].rejected.iter().all(|rejected| *rejected == 0),
+        counters.services[&SERVICE]
+            .rejected
+            .iter()
+            .all(|rejected| *rejected == 0),
         "clients were rejected"
     );
     Ok(())

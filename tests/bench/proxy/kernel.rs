@@ -1,8 +1,9 @@
 //! Compares `forward = "kernel"` with haproxy: `cargo bench --bench proxy -- --kernel`.
 //!
-//! Clients, backends, haproxy and two nodes are machines of a lab. The kernel forwards a packet in the time of the process that sends
-//! it. So there is one load generator per core, and CPU time is that of the whole machine, without that of direct connections. It
-//! includes the copies on the second node.
+//! Clients, backends, haproxy and two nodes are machines of a lab. The kernel forwards a packet in
+//! the time of the process that sends it. So there is one load generator per core, and CPU time is
+//! that of the whole machine, without that of direct connections. It includes the copies on the
+//! second node.
 
 use std::fmt::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -42,7 +43,11 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
         return missing("haproxy");
     }
     let inside = |sandbox| {
-        u8::from(compare(sandbox, rounds, window).inspect_err(|error| eprintln!("{error:#}")).is_err())
+        u8::from(
+            compare(sandbox, rounds, window)
+                .inspect_err(|error| eprintln!("{error:#}"))
+                .is_err(),
+        )
     };
     match enter(inside) {
         Ok(status) => ensure!(status == ExitCode::SUCCESS, "the comparison has failed"),
@@ -55,21 +60,28 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
 }
 
 fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
-    let lab = Lab::builder(sandbox).program(env!("CARGO_BIN_EXE_chinthe")).without_daemons().start()?;
+    let lab = Lab::builder(sandbox)
+        .program(env!("CARGO_BIN_EXE_chinthe"))
+        .without_daemons()
+        .start()?;
     let mut generators = start(&lab)?;
     println!(
         "{:12} {:8} {:>10} {:>8} {:>15} {:>14}",
         "", "", "per second", "µs CPU", "rate to haproxy", "CPU to haproxy"
     );
-    for (name, job) in [("requests", Job::Requests), ("connections", Job::Connections)] {
+    for (name, job) in [
+        ("requests", Job::Requests),
+        ("connections", Job::Connections),
+    ] {
         let mut samples = vec![[Sample::default(); 3]; rounds];
         for (number, round) in samples.iter_mut().enumerate() {
             for contender in (number..number + 3).map(|turn| turn % 3) {
                 round[contender] = sample(&lab, &mut generators, contender, job, window)?;
             }
         }
-        let figure =
-            |of: &dyn Fn(&[Sample; 3]) -> f64| median(samples.iter().map(of).collect()).unwrap_or_default();
+        let figure = |of: &dyn Fn(&[Sample; 3]) -> f64| {
+            median(samples.iter().map(of).collect()).unwrap_or_default()
+        };
         for (own, contender) in CONTENDERS.iter().enumerate() {
             println!(
                 "{name:12} {contender:8} {:10.0} {:8.1} {:15.2} {:14.2}",
@@ -95,23 +107,40 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
     let mut generators = Vec::new();
     for port in 8000..8000 + GENERATORS {
         let address = server.address();
-        let load = server.namespace().within(|| Load::at(address, 1).map_err(io::Error::other))?;
+        let load = server
+            .namespace()
+            .within(|| Load::at(address, 1).map_err(io::Error::other))?;
         let backend = load.backends()?[0];
-        writeln!(haproxy, "listen port{port}\n bind :{port}\n server web {backend}")?;
+        writeln!(
+            haproxy,
+            "listen port{port}\n bind :{port}\n server web {backend}"
+        )?;
         writeln!(
             config,
             "[[service]]\nname = 'port{port}'\nlisten = ['0.0.0.0:{port}']\nforward = 'kernel'"
         )?;
-        writeln!(config, "[[service.backend]]\nname = 'web'\naddress = '{backend}'")?;
+        writeln!(
+            config,
+            "[[service.backend]]\nname = 'web'\naddress = '{backend}'"
+        )?;
         generators.push(Generator {
             load,
-            targets: [backend, (proxy.address(), port).into(), (*TARGET.ip(), port).into()],
+            targets: [
+                backend,
+                (proxy.address(), port).into(),
+                (*TARGET.ip(), port).into(),
+            ],
         });
     }
     let file = ha1.config().with_file_name("haproxy.cfg");
     fs::write(&file, haproxy)?;
     ensure!(
-        proxy.command("haproxy").args(["-D", "-f"]).arg(file).status()?.success(),
+        proxy
+            .command("haproxy")
+            .args(["-D", "-f"])
+            .arg(file)
+            .status()?
+            .success(),
         "haproxy does not start"
     );
     for node in lab.nodes() {
@@ -119,11 +148,16 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
         node.start()?;
     }
     lab.wait_for("the cluster", PATIENCE, || {
-        ha1.command().arg("status").output().is_ok_and(|output| output.status.success())
+        ha1.command()
+            .arg("status")
+            .output()
+            .is_ok_and(|output| output.status.success())
     })?;
     let client = lab.machine("client")?.namespace();
     for target in generators.iter().flat_map(|generator| generator.targets) {
-        lab.wait_for("a connection", PATIENCE, || client.within(|| TcpStream::connect(target)).is_ok())?;
+        lab.wait_for("a connection", PATIENCE, || {
+            client.within(|| TcpStream::connect(target)).is_ok()
+        })?;
     }
     Ok(generators)
 }
@@ -140,12 +174,17 @@ fn sample(
         load.run(Until::Over(window / 4))
     })?;
     let (began, (_, unused_before)) = (Instant::now(), unused_time()?);
-    let seen = run_all(lab, generators, |generator| generator.load.run(Until::Over(window)))?;
+    let seen = run_all(lab, generators, |generator| {
+        generator.load.run(Until::Over(window))
+    })?;
     let (seconds, (cores, unused)) = (began.elapsed().as_secs_f64(), unused_time()?);
     run_all(lab, generators, |generator| generator.load.close())?;
     let count = seen.iter().map(|seen| seen.count).sum::<u64>() as f64;
     ensure!(count > 0.0, "{} answers nothing", CONTENDERS[contender]);
-    Ok(Sample { rate: count / seconds, cpu: (seconds * cores as f64 - (unused - unused_before)) / count })
+    Ok(Sample {
+        rate: count / seconds,
+        cpu: (seconds * cores as f64 - (unused - unused_before)) / count,
+    })
 }
 
 /// Runs `work` for all generators at the same time, on the client's machine.
@@ -156,21 +195,39 @@ fn run_all<T: Send>(
 ) -> Result<Vec<T>> {
     let (client, work) = (&lab.machine("client")?.namespace(), &work);
     thread::scope(|scope| {
-        let threads: Vec<_> =
-            generators.iter_mut().map(|one| scope.spawn(move || client.within(|| Ok(work(one)))?)).collect();
+        let threads: Vec<_> = generators
+            .iter_mut()
+            .map(|one| scope.spawn(move || client.within(|| Ok(work(one)))?))
+            .collect();
         threads
             .into_iter()
-            .map(|thread| thread.join().map_err(|_| anyhow!("a generator has panicked"))?)
+            .map(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a generator has panicked"))?
+            })
             .collect()
     })
 }
 
-/// The number of cores, and the seconds for which they were idle or used by other virtual machines (`proc_stat(5)`).
+/// The number of cores, and the seconds for which they were idle or used by other virtual machines
+/// (`proc_stat(5)`).
 fn unused_time() -> Result<(usize, f64)> {
     let text = fs::read_to_string("/proc/stat")?;
-    let cores = text.lines().skip(1).filter(|line| line.starts_with("cpu")).count();
+    let cores = text
+        .lines()
+        .skip(1)
+        .filter(|line| line.starts_with("cpu"))
+        .count();
     let ticks = |column| -> Result<f64> {
-        Ok(text.split_whitespace().nth(column).context("/proc/stat is short")?.parse()?)
+        Ok(text
+            .split_whitespace()
+            .nth(column)
+            .context("/proc/stat is short")?
+            .parse()?)
     };
-    Ok((cores, (ticks(4)? + ticks(5)? + ticks(8)?) / rustix::param::clock_ticks_per_second() as f64))
+    Ok((
+        cores,
+        (ticks(4)? + ticks(5)? + ticks(8)?) / rustix::param::clock_ticks_per_second() as f64,
+    ))
 }

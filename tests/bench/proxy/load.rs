@@ -1,5 +1,5 @@
-//! The load generator: clients and backends in one thread with one event loop. It does very little per event, so that the proxy is
-//! the limit.
+//! The load generator: clients and backends in one thread with one event loop. It does very little
+//! per event, so that the proxy is the limit.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -59,14 +59,21 @@ pub(crate) struct Seen {
 impl Seen {
     pub(crate) fn add_exchange(&mut self, took: Duration) {
         self.count += 1;
-        self.latencies.push(u32::try_from(took.as_nanos()).unwrap_or(u32::MAX));
+        self.latencies
+            .push(u32::try_from(took.as_nanos()).unwrap_or(u32::MAX));
     }
 
     /// The latency at this quantile.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
         let index = (last as f64 * share).round() as usize;
-        Duration::from_nanos(self.latencies.get(index).copied().unwrap_or_default().into())
+        Duration::from_nanos(
+            self.latencies
+                .get(index)
+                .copied()
+                .unwrap_or_default()
+                .into(),
+        )
     }
 }
 
@@ -148,11 +155,14 @@ impl Load {
 
     /// The addresses of the backends.
     pub(crate) fn backends(&self) -> Result<Vec<SocketAddr>> {
-        self.backends.iter().map(|backend| Ok(backend.local_addr()?)).collect()
+        self.backends
+            .iter()
+            .map(|backend| Ok(backend.local_addr()?))
+            .collect()
     }
 
-    /// Opens connections to `target`. Returns when each has had its first answer, or is open for a bulk transfer. Jobs that open
-    /// connections themselves start in [`run`](Self::run).
+    /// Opens connections to `target`. Returns when each has had its first answer, or is open for a
+    /// bulk transfer. Jobs that open connections themselves start in [`run`](Self::run).
     pub(crate) fn open(&mut self, job: Job, target: SocketAddr, clients: usize) -> Result<()> {
         self.job = job;
         self.target = target;
@@ -171,7 +181,11 @@ impl Load {
                 opened += 1;
             }
             self.turn(Duration::from_millis(100))?;
-            ensure!(Instant::now() < deadline, "{} of {clients} connections opened", self.warm);
+            ensure!(
+                Instant::now() < deadline,
+                "{} of {clients} connections opened",
+                self.warm
+            );
         }
         Ok(())
     }
@@ -188,7 +202,10 @@ impl Load {
             }
             Job::Requests => {
                 for index in 0..self.ends.len() {
-                    if self.ends[index].as_ref().is_some_and(|end| end.client && end.unsent) {
+                    if self.ends[index]
+                        .as_ref()
+                        .is_some_and(|end| end.client && end.unsent)
+                    {
                         self.ask(index)?;
                     }
                 }
@@ -215,7 +232,11 @@ impl Load {
         }
         let mut seen = std::mem::take(&mut self.seen);
         if let Until::Count(count) = until {
-            ensure!(seen.count >= count, "only {} of {count} exchanges ended", seen.count);
+            ensure!(
+                seen.count >= count,
+                "only {} of {count} exchanges ended",
+                seen.count
+            );
         }
         seen.elapsed = began.elapsed();
         seen.load_cpu = own_cpu().saturating_sub(cpu);
@@ -228,7 +249,8 @@ impl Load {
         self.turn(Duration::from_millis(1))
     }
 
-    /// Closes all connections. The backends close first, so that no client port remains in `TIME_WAIT`.
+    /// Closes all connections. The backends close first, so that no client port remains in
+    /// `TIME_WAIT`.
     pub(crate) fn close(&mut self) -> Result<()> {
         self.running = false;
         for index in 0..self.ends.len() {
@@ -306,9 +328,20 @@ impl Load {
             self.ends.len() - 1
         });
         let interest = Interest::READABLE | Interest::WRITABLE;
-        self.poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), Token(index), interest)?;
+        self.poll.registry().register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            Token(index),
+            interest,
+        )?;
         let started = Instant::now();
-        self.ends[index] = Some(End { socket, client, received: 0, started, unsent: client, warm: false });
+        self.ends[index] = Some(End {
+            socket,
+            client,
+            received: 0,
+            started,
+            unsent: client,
+            warm: false,
+        });
         Ok(index)
     }
 
@@ -320,7 +353,9 @@ impl Load {
 
     /// Sends a client's next request, as soon as the socket accepts it.
     fn ask(&mut self, index: usize) -> Result<()> {
-        let Some(end) = &mut self.ends[index] else { return Ok(()) };
+        let Some(end) = &mut self.ends[index] else {
+            return Ok(());
+        };
         match rustix::net::send(&end.socket, &self.buffer[..REQUEST], SendFlags::NOSIGNAL) {
             Ok(REQUEST) => {
                 end.unsent = false;
@@ -341,7 +376,9 @@ impl Load {
     }
 
     fn react(&mut self, index: usize, event: &Event) -> Result<()> {
-        let Some(end) = &mut self.ends[index] else { return Ok(()) };
+        let Some(end) = &mut self.ends[index] else {
+            return Ok(());
+        };
         let client = end.client;
         if event.is_writable() {
             if client && end.unsent && (self.running || !end.warm) {
@@ -368,13 +405,16 @@ impl Load {
 
     /// Handles a backend's event: reads a request and answers it.
     fn answer(&mut self, index: usize, ends: bool) {
-        let Some(end) = &mut self.ends[index] else { return };
+        let Some(end) = &mut self.ends[index] else {
+            return;
+        };
         match rustix::net::recv(&end.socket, &mut self.buffer[..], RecvFlags::empty()) {
             Ok((_, count)) if count > 0 => {
                 end.received += count;
                 if end.received >= REQUEST {
                     end.received -= REQUEST;
-                    let sent = rustix::net::send(&end.socket, &self.buffer[..ANSWER], SendFlags::NOSIGNAL);
+                    let sent =
+                        rustix::net::send(&end.socket, &self.buffer[..ANSWER], SendFlags::NOSIGNAL);
                     if sent != Ok(ANSWER) && self.running {
                         self.failure = Some(format!("an answer couldn't be sent: {sent:?}"));
                     }
@@ -390,7 +430,9 @@ impl Load {
 
     /// Handles a client's event: reads the answer and sends the next request.
     fn take_answer(&mut self, index: usize, ends: bool) -> Result<()> {
-        let Some(end) = &mut self.ends[index] else { return Ok(()) };
+        let Some(end) = &mut self.ends[index] else {
+            return Ok(());
+        };
         match rustix::net::recv(&end.socket, &mut self.buffer[..], RecvFlags::empty()) {
             Ok((_, count)) if count > 0 => end.received += count,
             Err(Errno::AGAIN) => return Ok(()),
@@ -405,7 +447,8 @@ impl Load {
             }
         }
         match self.job {
-            // The end of the connection arrived with the answer, and there is no second event for it.
+            // The end of the connection arrived with the answer, and there is no second event for
+            // it.
             _ if ends && !self.running => self.ended(index),
             Job::Connections if ends => self.ended(index),
             Job::Connections => Ok(()),
@@ -420,21 +463,29 @@ impl Load {
                 } else if self.running {
                     self.seen.add_exchange(took);
                 }
-                if self.running && self.job == Job::Requests { self.ask(index) } else { Ok(()) }
+                if self.running && self.job == Job::Requests {
+                    self.ask(index)
+                } else {
+                    Ok(())
+                }
             }
         }
     }
 
     /// The backend closed the connection.
     fn ended(&mut self, index: usize) -> Result<()> {
-        let Some(end) = &self.ends[index] else { return Ok(()) };
+        let Some(end) = &self.ends[index] else {
+            return Ok(());
+        };
         if self.running && self.job == Job::Connections {
             let (took, received) = (end.started.elapsed(), end.received);
             self.drop_end(index);
             if received == ANSWER {
                 self.seen.add_exchange(took);
             } else {
-                self.failure = Some(format!("a connection ended after {received} of {ANSWER} bytes"));
+                self.failure = Some(format!(
+                    "a connection ended after {received} of {ANSWER} bytes"
+                ));
             }
             return self.connect();
         }
@@ -457,7 +508,9 @@ impl Load {
 
     /// Discards all received bytes. Returns whether the connection has ended.
     fn discard(&mut self, index: usize, ends: bool) {
-        let Some(end) = &mut self.ends[index] else { return };
+        let Some(end) = &mut self.ends[index] else {
+            return;
+        };
         if end.client && !end.warm {
             end.warm = true;
             self.warm += 1;

@@ -1,12 +1,17 @@
 //! Compares the proxy with haproxy, nginx and a simple tokio proxy: `cargo bench --bench proxy`.
 //!
-//! All TCP proxies run all the time, and each is measured in turn, round after round. Every ratio compares two results of the same round,
-//! so it is also valid on a machine whose speed changes. Clients and backends are one thread of this program. *Pinned*, the proxy has
-//! core 0 and the load core 1. *Free*, all have all cores, and every proxy has two threads.
+//! All TCP proxies run all the time, and each is measured in turn, round after round. Every ratio
+//! compares two results of the same round, so it is also valid on a machine whose speed changes.
+//! Clients and backends are one thread of this program. *Pinned*, the proxy has core 0 and the load
+//! core 1. *Free*, all have all cores, and every proxy has two threads.
 //!
 //! CPU time is the most stable result on a shared machine. It comes from the processes' own clocks.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "no node runs this code"
+)]
 
 mod contenders;
 mod copy;
@@ -34,15 +39,60 @@ use report::{Placement, Report, Sample};
 
 /// The modes in the order of the table.
 const MODES: [Mode; 9] = [
-    Mode { name: "requests-64", transport: Transport::Tcp, job: Job::Requests, clients: 64 },
-    Mode { name: "requests-8", transport: Transport::Tcp, job: Job::Requests, clients: 8 },
-    Mode { name: "connections", transport: Transport::Tcp, job: Job::Connections, clients: 64 },
-    Mode { name: "down", transport: Transport::Tcp, job: Job::Down, clients: 4 },
-    Mode { name: "up", transport: Transport::Tcp, job: Job::Up, clients: 4 },
-    Mode { name: "ping", transport: Transport::Tcp, job: Job::Requests, clients: 1 },
-    Mode { name: "idle", transport: Transport::Tcp, job: Job::Idle, clients: 9_500 },
-    Mode { name: "udp", transport: Transport::Udp, job: Job::Requests, clients: 64 },
-    Mode { name: "udp-sessions", transport: Transport::Udp, job: Job::Connections, clients: 64 },
+    Mode {
+        name: "requests-64",
+        transport: Transport::Tcp,
+        job: Job::Requests,
+        clients: 64,
+    },
+    Mode {
+        name: "requests-8",
+        transport: Transport::Tcp,
+        job: Job::Requests,
+        clients: 8,
+    },
+    Mode {
+        name: "connections",
+        transport: Transport::Tcp,
+        job: Job::Connections,
+        clients: 64,
+    },
+    Mode {
+        name: "down",
+        transport: Transport::Tcp,
+        job: Job::Down,
+        clients: 4,
+    },
+    Mode {
+        name: "up",
+        transport: Transport::Tcp,
+        job: Job::Up,
+        clients: 4,
+    },
+    Mode {
+        name: "ping",
+        transport: Transport::Tcp,
+        job: Job::Requests,
+        clients: 1,
+    },
+    Mode {
+        name: "idle",
+        transport: Transport::Tcp,
+        job: Job::Idle,
+        clients: 9_500,
+    },
+    Mode {
+        name: "udp",
+        transport: Transport::Udp,
+        job: Job::Requests,
+        clients: 64,
+    },
+    Mode {
+        name: "udp-sessions",
+        transport: Transport::Udp,
+        job: Job::Connections,
+        clients: 64,
+    },
 ];
 
 /// A mode.
@@ -64,10 +114,12 @@ struct Options {
     /// The duration of a measurement.
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp, udp-sessions.
+    /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp,
+    /// udp-sessions.
     #[arg(long = "mode", value_delimiter = ',')]
     modes: Vec<String>,
-    /// Only these contenders: direct, haproxy, haproxy-splice, nginx, tokio, chinthe, chinthe-cubic.
+    /// Only these contenders: direct, haproxy, haproxy-splice, nginx, tokio, chinthe,
+    /// chinthe-cubic.
     #[arg(long = "contender", value_delimiter = ',')]
     contenders: Vec<String>,
     /// Only with the proxy on core 0 and the load on core 1.
@@ -79,16 +131,19 @@ struct Options {
     /// Run everything for a moment, to check that it works.
     #[arg(long)]
     smoke: bool,
-    /// Only count the instructions of a request and of a connection, and compare them with the record.
+    /// Only count the instructions of a request and of a connection, and compare them with the
+    /// record.
     #[arg(long)]
     instructions: bool,
     /// Only compare `forward = "kernel"` with haproxy, in network namespaces.
     #[arg(long)]
     kernel: bool,
-    /// Only measure what path checks cost at rest, in network namespaces. A measurement lasts ten times `--seconds`.
+    /// Only measure what path checks cost at rest, in network namespaces. A measurement lasts ten
+    /// times `--seconds`.
     #[arg(long)]
     paths: bool,
-    /// Only measure how the capacity grows with `active = "all"`, in network namespaces. It needs root.
+    /// Only measure how the capacity grows with `active = "all"`, in network namespaces. It needs
+    /// root.
     #[arg(long)]
     scale: bool,
     /// Only measure what `leastconn` and the connection log cost, in about a minute.
@@ -124,18 +179,28 @@ fn main() -> Result<()> {
     if arguments.first().is_some_and(|first| first == copy::ROLE) {
         return copy::main(&arguments[1..]);
     }
-    if arguments.first().is_some_and(|first| first == instructions::ROLE) {
+    if arguments
+        .first()
+        .is_some_and(|first| first == instructions::ROLE)
+    {
         return instructions::proxy(&arguments[1..]);
     }
     let options = Options::parse();
     if options.kernel || options.scale {
         let (rounds, window) = options.rounds_and_window();
-        let measure = if options.kernel { kernel::main } else { scale::main };
+        let measure = if options.kernel {
+            kernel::main
+        } else {
+            scale::main
+        };
         return measure(rounds, window);
     }
     if options.paths {
-        let (rounds, seconds) =
-            if options.smoke { (1, 1.0) } else { (options.rounds, 10.0 * options.seconds) };
+        let (rounds, seconds) = if options.smoke {
+            (1, 1.0)
+        } else {
+            (options.rounds, 10.0 * options.seconds)
+        };
         return paths::main(rounds, Duration::from_secs_f64(seconds));
     }
     if options.instructions || options.record_instructions {
@@ -144,9 +209,16 @@ fn main() -> Result<()> {
     if options.costs {
         return costs::main(&options);
     }
-    let modes = MODES.iter().filter(|mode| chosen(&options.modes, mode.name)).copied().collect::<Vec<_>>();
+    let modes = MODES
+        .iter()
+        .filter(|mode| chosen(&options.modes, mode.name))
+        .copied()
+        .collect::<Vec<_>>();
     let mut contenders = Vec::new();
-    for contender in Contender::ALL.into_iter().filter(|one| chosen(&options.contenders, one.name())) {
+    for contender in Contender::ALL
+        .into_iter()
+        .filter(|one| chosen(&options.contenders, one.name()))
+    {
         if contender.is_here() {
             contenders.push(contender);
         } else {
@@ -154,7 +226,10 @@ fn main() -> Result<()> {
         }
     }
     ensure!(!modes.is_empty(), "there is no such mode; see --help");
-    ensure!(!contenders.is_empty(), "there is no such contender; see --help");
+    ensure!(
+        !contenders.is_empty(),
+        "there is no such contender; see --help"
+    );
     let descriptors = raise_limit();
 
     let mut report = Report::default();
@@ -163,11 +238,13 @@ fn main() -> Result<()> {
         (_, true, _) | (_, _, true) => vec![Placement::Free],
         _ => vec![Placement::Pinned, Placement::Free],
     };
-    let (tcp_modes, udp_modes): (Vec<_>, Vec<_>) =
-        modes.into_iter().partition(|mode| mode.transport == Transport::Tcp);
+    let (tcp_modes, udp_modes): (Vec<_>, Vec<_>) = modes
+        .into_iter()
+        .partition(|mode| mode.transport == Transport::Tcp);
     for placement in placements {
         if !tcp_modes.is_empty() {
-            Bench::start(placement, &contenders, &options, descriptors)?.measure(&tcp_modes, &mut report)?;
+            Bench::start(placement, &contenders, &options, descriptors)?
+                .measure(&tcp_modes, &mut report)?;
         }
         for mode in &udp_modes {
             udp::measure(placement, *mode, &contenders, &options, &mut report)?;
@@ -182,8 +259,14 @@ fn main() -> Result<()> {
         println!("picture: {}", path.display());
     }
     // A smoke test counts too few connections.
-    let calls = report.calls_per_connection().filter(|_| !options.smoke).unwrap_or(0.0);
-    ensure!(calls <= MOST_CALLS, "a connection needs {calls} system calls, more than {MOST_CALLS}");
+    let calls = report
+        .calls_per_connection()
+        .filter(|_| !options.smoke)
+        .unwrap_or(0.0);
+    ensure!(
+        calls <= MOST_CALLS,
+        "a connection needs {calls} system calls, more than {MOST_CALLS}"
+    );
     Ok(())
 }
 
@@ -195,8 +278,15 @@ fn chosen(words: &[String], name: &str) -> bool {
 fn raise_limit() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let count = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    let count = if setrlimit(Resource::Nofile, raised).is_ok() {
+        limit.maximum
+    } else {
+        limit.current
+    };
     count.map_or(usize::MAX, |count| count as usize)
 }
 
@@ -224,18 +314,33 @@ impl<'a> Bench<'a> {
         process::pin(placement.proxy_core()).context("pinning needs two cores")?;
         let mut running = Vec::new();
         for contender in contenders {
-            running.push(Running::start(*contender, placement.threads(), &backends, folder.path())?);
+            running.push(Running::start(
+                *contender,
+                placement.threads(),
+                &backends,
+                folder.path(),
+            )?);
         }
         process::pin(placement.load_core()).context("pinning needs two cores")?;
         wait_until_up(&mut running, || load.idle(), folder.path())?;
         load.close()?;
-        Ok(Self { placement, options, running, load, descriptors, folder })
+        Ok(Self {
+            placement,
+            options,
+            running,
+            load,
+            descriptors,
+            folder,
+        })
     }
 
     fn measure(&mut self, modes: &[Mode], report: &mut Report) -> Result<()> {
         let (rounds, window) = self.options.rounds_and_window();
         for round in 0..rounds {
-            for mode in modes.iter().filter(|mode| mode.job != Job::Idle || round == 0) {
+            for mode in modes
+                .iter()
+                .filter(|mode| mode.job != Job::Idle || round == 0)
+            {
                 // Each round starts with another contender.
                 for turn in 0..self.running.len() {
                     let index = (round + turn) % self.running.len();
@@ -258,7 +363,11 @@ impl<'a> Bench<'a> {
         let Running { address, .. } = self.running[index];
         let family = self.running[index].family();
         let memory = || family.as_ref().map_or(Ok(0), process::Family::memory);
-        let cpu = || family.as_ref().map_or(Ok(Duration::ZERO), process::Family::cpu);
+        let cpu = || {
+            family
+                .as_ref()
+                .map_or(Ok(Duration::ZERO), process::Family::cpu)
+        };
         let clients = match mode.job {
             // Both ends belong to this program.
             Job::Idle if self.options.smoke => 500,
@@ -288,15 +397,26 @@ impl<'a> Bench<'a> {
         if !contenders::is_installed("strace") {
             return contenders::missing("strace");
         }
-        for mode in modes.iter().filter(|mode| matches!(mode.job, Job::Requests | Job::Connections)) {
+        for mode in modes
+            .iter()
+            .filter(|mode| matches!(mode.job, Job::Requests | Job::Connections))
+        {
             for index in 0..self.running.len() {
-                let Running { contender, address, .. } = self.running[index];
-                let Some(family) = self.running[index].family() else { continue };
+                let Running {
+                    contender, address, ..
+                } = self.running[index];
+                let Some(family) = self.running[index].family() else {
+                    continue;
+                };
                 if !contender.is_for(mode.job) {
                     continue;
                 }
                 self.load.open(mode.job, address, mode.clients)?;
-                let exchanges = if self.options.smoke { COUNTED / 10 } else { COUNTED };
+                let exchanges = if self.options.smoke {
+                    COUNTED / 10
+                } else {
+                    COUNTED
+                };
                 let deed = || self.load.run(Until::Count(exchanges)).map(drop);
                 let counted = family.system_calls(self.folder.path(), deed);
                 self.load.close()?;

@@ -14,15 +14,51 @@ struct Group {
 
 /// The charted results.
 const GROUPS: [Group; 9] = [
-    Group { title: "requests/s, 64 connections", mode: "requests-64", figure: |s| s.rate },
-    Group { title: "requests/s, 8 connections", mode: "requests-8", figure: |s| s.rate },
-    Group { title: "new connections/s", mode: "connections", figure: |s| s.rate },
-    Group { title: "bytes/s, download", mode: "down", figure: |s| s.rate },
-    Group { title: "bytes/s, upload", mode: "up", figure: |s| s.rate },
-    Group { title: "CPU per request", mode: "requests-64", figure: |s| s.cpu },
-    Group { title: "CPU per connection", mode: "connections", figure: |s| s.cpu },
-    Group { title: "CPU per byte, download", mode: "down", figure: |s| s.cpu },
-    Group { title: "memory per idle connection", mode: "idle", figure: |s| s.memory },
+    Group {
+        title: "requests/s, 64 connections",
+        mode: "requests-64",
+        figure: |s| s.rate,
+    },
+    Group {
+        title: "requests/s, 8 connections",
+        mode: "requests-8",
+        figure: |s| s.rate,
+    },
+    Group {
+        title: "new connections/s",
+        mode: "connections",
+        figure: |s| s.rate,
+    },
+    Group {
+        title: "bytes/s, download",
+        mode: "down",
+        figure: |s| s.rate,
+    },
+    Group {
+        title: "bytes/s, upload",
+        mode: "up",
+        figure: |s| s.rate,
+    },
+    Group {
+        title: "CPU per request",
+        mode: "requests-64",
+        figure: |s| s.cpu,
+    },
+    Group {
+        title: "CPU per connection",
+        mode: "connections",
+        figure: |s| s.cpu,
+    },
+    Group {
+        title: "CPU per byte, download",
+        mode: "down",
+        figure: |s| s.cpu,
+    },
+    Group {
+        title: "memory per idle connection",
+        mode: "idle",
+        figure: |s| s.memory,
+    },
 ];
 
 const CONTENDERS: [(Contender, &str); 5] = [
@@ -35,8 +71,16 @@ const CONTENDERS: [(Contender, &str); 5] = [
 
 /// An SVG document with the pinned results, or with the free ones if there are no others.
 pub(crate) fn draw(report: &Report) -> String {
-    let has = |placement| report.ratio(placement, "requests-64", Contender::Haproxy, |s| s.rate).is_some();
-    let placement = if has(Placement::Pinned) { Placement::Pinned } else { Placement::Free };
+    let has = |placement| {
+        report
+            .ratio(placement, "requests-64", Contender::Haproxy, |s| s.rate)
+            .is_some()
+    };
+    let placement = if has(Placement::Pinned) {
+        Placement::Pinned
+    } else {
+        Placement::Free
+    };
     let mut body = String::new();
     let mut y = TOP;
     for group in &GROUPS {
@@ -78,8 +122,16 @@ pub(crate) fn draw(report: &Report) -> String {
     let mut legend = String::new();
     for (index, (contender, colour)) in CONTENDERS.iter().enumerate() {
         let x = LEFT + index as f64 * 118.0;
-        let _ = writeln!(legend, r#"<rect x="{x:.0}" y="14" width="10" height="10" fill="{colour}"/>"#);
-        let _ = writeln!(legend, r#"<text x="{:.0}" y="23">{}</text>"#, x + 15.0, contender.name());
+        let _ = writeln!(
+            legend,
+            r#"<rect x="{x:.0}" y="14" width="10" height="10" fill="{colour}"/>"#
+        );
+        let _ = writeln!(
+            legend,
+            r#"<text x="{:.0}" y="23">{}</text>"#,
+            x + 15.0,
+            contender.name()
+        );
     }
     format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y:.0}" font-family="sans-serif" font-size="12">

@@ -21,10 +21,17 @@ impl Family {
         let mut next = 0;
         while let Some(id) = all.get(next).copied() {
             next += 1;
-            let tasks = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+            let tasks = fs::read_dir(format!("/proc/{id}/task"))
+                .into_iter()
+                .flatten()
+                .flatten();
             for task in tasks {
                 let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
-                all.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
+                all.extend(
+                    children
+                        .split_whitespace()
+                        .filter_map(|child| child.parse::<u32>().ok()),
+                );
             }
         }
         Self(all)
@@ -40,7 +47,10 @@ impl Family {
         let mut sum = 0;
         for id in &self.0 {
             let text = fs::read_to_string(format!("/proc/{id}/smaps_rollup"))?;
-            let line = text.lines().find_map(|line| line.strip_prefix("Pss:")).context("no Pss")?;
+            let line = text
+                .lines()
+                .find_map(|line| line.strip_prefix("Pss:"))
+                .context("no Pss")?;
             let kilobytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
             sum += kilobytes * 1024;
         }
@@ -55,17 +65,25 @@ impl Family {
     ) -> Result<Vec<(String, u64)>> {
         let file = folder.join("strace");
         let mut strace = Command::new("strace");
-        strace.args(["-f", "-c", "-U", "name,calls", "-o"]).arg(&file);
+        strace
+            .args(["-f", "-c", "-U", "name,calls", "-o"])
+            .arg(&file);
         for id in &self.0 {
             strace.arg("-p").arg(id.to_string());
         }
-        let mut strace = strace.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().context("strace")?;
+        let mut strace = strace
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("strace")?;
         // strace prints this line for each process.
         // The pipe stays open, because strace also writes to it at its end.
         let mut words = BufReader::new(strace.stderr.take().context("strace's words")?);
         let lines = words.by_ref().lines();
-        let attached =
-            lines.map_while(Result::ok).filter(|line| line.contains("attached")).take(self.0.len());
+        let attached = lines
+            .map_while(Result::ok)
+            .filter(|line| line.contains("attached"))
+            .take(self.0.len());
         if attached.count() < self.0.len() {
             bail!("strace can't attach");
         }
@@ -99,7 +117,10 @@ pub(crate) fn pin(core: Option<usize>) -> Result<()> {
 #[allow(unsafe_code)]
 fn cpu_clock(id: u32) -> Result<Duration> {
     let mut clock: libc::clockid_t = 0;
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: both calls write one value through a valid pointer.
     let failed = unsafe {
         libc::clock_getcpuclockid(id.cast_signed(), &raw mut clock) != 0

@@ -55,7 +55,8 @@ impl Placement {
 pub(crate) struct Sample {
     /// Exchanges per second, or bytes per second for bulk transfers.
     pub(crate) rate: f64,
-    /// The proxy's CPU seconds per exchange; per byte for bulk transfers; per second for idle connections.
+    /// The proxy's CPU seconds per exchange; per byte for bulk transfers; per second for idle
+    /// connections.
     pub(crate) cpu: f64,
     /// In seconds.
     pub(crate) p50: f64,
@@ -140,8 +141,14 @@ impl Report {
             }
         }
         self.rows.sort_by_key(|row| {
-            let mode = crate::MODES.iter().position(|mode| mode.name == row.mode.name);
-            (row.placement, mode, Contender::ALL.iter().position(|one| *one == row.contender))
+            let mode = crate::MODES
+                .iter()
+                .position(|mode| mode.name == row.mode.name);
+            (
+                row.placement,
+                mode,
+                Contender::ALL.iter().position(|one| *one == row.contender),
+            )
         });
     }
 
@@ -154,17 +161,26 @@ impl Report {
     ) {
         let each = |calls: u64| calls as f64 / exchanges as f64;
         let all = each(counted.iter().map(|(_, calls)| calls).sum());
-        let mut by_name: Vec<(String, f64)> =
-            counted.iter().map(|(name, calls)| (name.clone(), each(*calls))).collect();
+        let mut by_name: Vec<(String, f64)> = counted
+            .iter()
+            .map(|(name, calls)| (name.clone(), each(*calls)))
+            .collect();
         by_name.sort_by(|a, b| b.1.total_cmp(&a.1));
-        self.calls.push(Calls { mode: mode.name, contender, all, by_name });
+        self.calls.push(Calls {
+            mode: mode.name,
+            contender,
+            all,
+            by_name,
+        });
     }
 
-    /// The system calls of chinthe for a connection with one request, if they were counted. A development build checks each socket
-    /// with `fcntl` before it closes it, which is left out. So are the fractions: they are shares of the event loop, of other threads,
-    /// and of the connections that are still open at the end.
+    /// The system calls of chinthe for a connection with one request, if they were counted. A
+    /// development build checks each socket with `fcntl` before it closes it, which is left out. So
+    /// are the fractions: they are shares of the event loop, of other threads, and of the
+    /// connections that are still open at the end.
     pub(crate) fn calls_per_connection(&self) -> Option<f64> {
-        let is_meant = |calls: &&Calls| calls.mode == "connections" && calls.contender == Contender::Chinthe;
+        let is_meant =
+            |calls: &&Calls| calls.mode == "connections" && calls.contender == Contender::Chinthe;
         let calls = self.calls.iter().find(is_meant)?.by_name.iter();
         Some(
             calls
@@ -183,9 +199,9 @@ impl Report {
         figure: Figure,
     ) -> Option<f64> {
         let row = |contender| {
-            self.rows
-                .iter()
-                .find(|row| row.placement == placement && row.mode.name == mode && row.contender == contender)
+            self.rows.iter().find(|row| {
+                row.placement == placement && row.mode.name == mode && row.contender == contender
+            })
         };
         let own = row(contender)?;
         let base = row(match own.mode.transport {
@@ -223,24 +239,44 @@ impl Report {
                 "\nsystem calls for one exchange\n\n| mode | proxy | all | of which |\n|---|---|---|---|\n",
             );
         }
-        for Calls { mode, contender, all, by_name } in &self.calls {
+        for Calls {
+            mode,
+            contender,
+            all,
+            by_name,
+        } in &self.calls
+        {
             let names = by_name.iter().filter(|(_, calls)| *calls >= 0.05);
-            let names: Vec<String> = names.map(|(name, calls)| format!("{name} {calls:.2}")).collect();
-            let _ = writeln!(out, "| {mode} | {} | {all:.2} | {} |", contender.name(), names.join(", "));
+            let names: Vec<String> = names
+                .map(|(name, calls)| format!("{name} {calls:.2}"))
+                .collect();
+            let _ = writeln!(
+                out,
+                "| {mode} | {} | {all:.2} | {} |",
+                contender.name(),
+                names.join(", ")
+            );
         }
         out
     }
 
     fn line(&self, row: &Row, out: &mut String) {
-        let middle = |figure: Figure| median(row.samples.values().map(figure).collect()).unwrap_or_default();
-        let ratio = |figure: Figure| match self.ratio(row.placement, row.mode.name, row.contender, figure) {
+        let middle =
+            |figure: Figure| median(row.samples.values().map(figure).collect()).unwrap_or_default();
+        let ratio = |figure: Figure| match self.ratio(
+            row.placement,
+            row.mode.name,
+            row.contender,
+            figure,
+        ) {
             Some(ratio) => format!("{ratio:.2}"),
             None => "–".to_owned(),
         };
         let (rate, cpu) = match row.mode.job {
-            Job::Requests | Job::Connections => {
-                (format!("{:.1} k/s", middle(|s| s.rate) / 1e3), format!("{:.2} µs", middle(|s| s.cpu) * 1e6))
-            }
+            Job::Requests | Job::Connections => (
+                format!("{:.1} k/s", middle(|s| s.rate) / 1e3),
+                format!("{:.2} µs", middle(|s| s.cpu) * 1e6),
+            ),
             Job::Down | Job::Up => (
                 format!("{:.2} GB/s", middle(|s| s.rate) / 1e9),
                 format!("{:.3} s/GB", middle(|s| s.cpu) * 1e9),
@@ -309,6 +345,9 @@ impl Report {
 
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
-    let (low, high) = (values.get(values.len().checked_sub(1)? / 2)?, values.get(values.len() / 2)?);
+    let (low, high) = (
+        values.get(values.len().checked_sub(1)? / 2)?,
+        values.get(values.len() / 2)?,
+    );
     Some(f64::midpoint(*low, *high))
 }

@@ -1,8 +1,11 @@
-//! Measures how the capacity of a VIP with `active = "all"` grows: `cargo bench --bench proxy -- --scale`.
+//! Measures how the capacity of a VIP with `active = "all"` grows:
+//! `cargo bench --bench proxy -- --scale`.
 //!
-//! Each node's proxy has a small CPU quota, so that the nodes are the limit and not this machine. The kernel spreads a packet in the time
-//! of the process that sends it. So the cost of spreading is what a sender needs more for a port that is spread than for another one.
-//! It includes the virtual cables and the switch between two nodes, as the proxy's cost includes those of its own packets.
+//! Each node's proxy has a small CPU quota, so that the nodes are the limit and not this machine.
+//! The kernel spreads a packet in the time of the process that sends it. So the cost of spreading
+//! is what a sender needs more for a port that is spread than for another one. It includes the
+//! virtual cables and the switch between two nodes, as the proxy's cost includes those of its own
+//! packets.
 
 use std::fmt::Write;
 use std::net::{SocketAddr, UdpSocket};
@@ -32,13 +35,21 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct Quotas(Vec<PathBuf>);
 
 impl Quotas {
-    /// Works with both versions of control groups. In version 2 the root's `cgroup.subtree_control` has to have `cpu`.
+    /// Works with both versions of control groups. In version 2 the root's `cgroup.subtree_control`
+    /// has to have `cpu`.
     fn create() -> io::Result<Self> {
         let (mut quotas, (quota, period)) = (Self(Vec::new()), QUOTA);
         let is_version_1 = fs::exists("/sys/fs/cgroup/cpu/tasks")?;
         for node in 0..NODES {
-            let root = if is_version_1 { "/sys/fs/cgroup/cpu" } else { "/sys/fs/cgroup" };
-            let group = PathBuf::from(format!("{root}/chinthe-bench-{}-{node}", std::process::id()));
+            let root = if is_version_1 {
+                "/sys/fs/cgroup/cpu"
+            } else {
+                "/sys/fs/cgroup"
+            };
+            let group = PathBuf::from(format!(
+                "{root}/chinthe-bench-{}-{node}",
+                std::process::id()
+            ));
             fs::create_dir(&group)?;
             quotas.0.push(group.clone());
             if is_version_1 {
@@ -52,7 +63,8 @@ impl Quotas {
         Ok(quotas)
     }
 
-    /// Only the workers get the quota. The node's control loop has a real-time priority, which such a group refuses.
+    /// Only the workers get the quota. The node's control loop has a real-time priority, which such
+    /// a group refuses.
     fn limit(&self, index: usize, node: &Node) -> Result<()> {
         let (group, daemon) = (&self.0[index], node.daemon()?.as_raw_nonzero());
         let mut members = group.join("tasks");
@@ -88,16 +100,23 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
     let quotas = match Quotas::create() {
         Ok(quotas) => quotas,
         Err(error) => {
-            println!("skipped: a CPU quota needs root and control groups that can be changed: {error}");
+            println!(
+                "skipped: a CPU quota needs root and control groups that can be changed: {error}"
+            );
             return Ok(());
         }
     };
     let inside = |sandbox| {
         u8::from(
-            measure(sandbox, &quotas, rounds, window).inspect_err(|error| eprintln!("{error:#}")).is_err(),
+            measure(sandbox, &quotas, rounds, window)
+                .inspect_err(|error| eprintln!("{error:#}"))
+                .is_err(),
         )
     };
-    ensure!(enter(inside)? == ExitCode::SUCCESS, "the measurement has failed");
+    ensure!(
+        enter(inside)? == ExitCode::SUCCESS,
+        "the measurement has failed"
+    );
     Ok(())
 }
 
@@ -112,11 +131,20 @@ fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -
     let mut costs = Vec::new();
     for _ in 0..rounds {
         let (_, proxying) = requests(&lab, &mut load, window)?;
-        let (spread, kept) = (send_datagrams(&lab, PORT, window)?, send_datagrams(&lab, OTHER_PORT, window)?);
+        let (spread, kept) = (
+            send_datagrams(&lab, PORT, window)?,
+            send_datagrams(&lab, OTHER_PORT, window)?,
+        );
         // The holder's own share is not sent on.
-        costs.push([proxying, (spread - kept) * NODES as f64 / (NODES - 1) as f64]);
+        costs.push([
+            proxying,
+            (spread - kept) * NODES as f64 / (NODES - 1) as f64,
+        ]);
     }
-    lab.nodes().iter().enumerate().try_for_each(|(index, node)| quotas.limit(index, node))?;
+    lab.nodes()
+        .iter()
+        .enumerate()
+        .try_for_each(|(index, node)| quotas.limit(index, node))?;
     let mut rates = Vec::new();
     for _ in 0..rounds {
         let mut round = [0.0; 2];
@@ -126,15 +154,34 @@ fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -
         }
         rates.push(round);
     }
-    let figure =
-        |all: &[[f64; 2]], of: fn(&[f64; 2]) -> f64| median(all.iter().map(of).collect()).unwrap_or_default();
+    let figure = |all: &[[f64; 2]], of: fn(&[f64; 2]) -> f64| {
+        median(all.iter().map(of).collect()).unwrap_or_default()
+    };
     println!("each proxy has {} % of a core", QUOTA.0 * 100 / QUOTA.1);
-    println!("requests per second, 1 node     {:10.0}", figure(&rates, |round| round[0]));
-    println!("requests per second, {NODES} nodes    {:10.0}", figure(&rates, |round| round[1]));
-    println!("{NODES} nodes to 1                    {:10.2}", figure(&rates, |round| round[1] / round[0]));
-    println!("µs CPU to proxy a request       {:10.2}", figure(&costs, |round| round[0] * 1e6));
-    println!("µs CPU to spread its packet     {:10.2}", figure(&costs, |round| round[1] * 1e6));
-    println!("spreading to proxying           {:10.3}", figure(&costs, |round| round[1] / round[0]));
+    println!(
+        "requests per second, 1 node     {:10.0}",
+        figure(&rates, |round| round[0])
+    );
+    println!(
+        "requests per second, {NODES} nodes    {:10.0}",
+        figure(&rates, |round| round[1])
+    );
+    println!(
+        "{NODES} nodes to 1                    {:10.2}",
+        figure(&rates, |round| round[1] / round[0])
+    );
+    println!(
+        "µs CPU to proxy a request       {:10.2}",
+        figure(&costs, |round| round[0] * 1e6)
+    );
+    println!(
+        "µs CPU to spread its packet     {:10.2}",
+        figure(&costs, |round| round[1] * 1e6)
+    );
+    println!(
+        "spreading to proxying           {:10.3}",
+        figure(&costs, |round| round[1] / round[0])
+    );
     Ok(())
 }
 
@@ -142,9 +189,11 @@ fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -
 fn start(lab: &Lab) -> Result<Load> {
     let server = lab.machine("web1")?;
     let address = server.address();
-    let load = server.namespace().within(|| Load::at(address, 1).map_err(io::Error::other))?;
-    let mut config =
-        fs::read_to_string(lab.node("ha1")?.config())?.replace("[[vip]]\n", "[[vip]]\nactive = 'all'\n");
+    let load = server
+        .namespace()
+        .within(|| Load::at(address, 1).map_err(io::Error::other))?;
+    let mut config = fs::read_to_string(lab.node("ha1")?.config())?
+        .replace("[[vip]]\n", "[[vip]]\nactive = 'all'\n");
     writeln!(config, "[proxy]\nworkers = 1")?;
     for protocol in ["tcp", "udp"] {
         writeln!(
@@ -152,7 +201,11 @@ fn start(lab: &Lab) -> Result<Load> {
             "[[service]]\nname = '{protocol}'\nprotocol = '{protocol}'\nlisten = ['0.0.0.0:{PORT}']"
         )?;
         writeln!(config, "path_check = false\ncheck = {{ type = 'none' }}")?;
-        writeln!(config, "backend = [{{ name = 'web', address = '{}' }}]", load.backends()?[0])?;
+        writeln!(
+            config,
+            "backend = [{{ name = 'web', address = '{}' }}]",
+            load.backends()?[0]
+        )?;
     }
     for node in lab.nodes() {
         fs::write(node.config(), &config)?;
@@ -161,7 +214,10 @@ fn start(lab: &Lab) -> Result<Load> {
         let rules = format!(
             "table ip bench {{ chain arrival {{ type filter hook prerouting priority -400; udp dport {PORT}-{OTHER_PORT} drop; }}; }}"
         );
-        ensure!(node.machine().command("nft").arg(rules).status()?.success(), "nft has failed");
+        ensure!(
+            node.machine().command("nft").arg(rules).status()?.success(),
+            "nft has failed"
+        );
     }
     await_shares(lab, NODES)?;
     Ok(load)
@@ -170,16 +226,23 @@ fn start(lab: &Lab) -> Result<Load> {
 fn await_shares(lab: &Lab, count: usize) -> Result<()> {
     let has_shares = |node: &Node| {
         let status = node.status().unwrap_or_default();
-        status["vips"][0]["shares"].as_object().is_some_and(|shares| shares.len() == count)
+        status["vips"][0]["shares"]
+            .as_object()
+            .is_some_and(|shares| shares.len() == count)
     };
-    Ok(lab.wait_for("the shares", PATIENCE, || lab.nodes().iter().all(has_shares))?)
+    Ok(lab.wait_for("the shares", PATIENCE, || {
+        lab.nodes().iter().all(has_shares)
+    })?)
 }
 
 /// Drains all nodes except the first `count`.
 fn let_serve(lab: &Lab, count: usize) -> Result<()> {
     for (index, node) in lab.nodes().iter().enumerate() {
         let verb = if index < count { "ready" } else { "drain" };
-        let output = node.command().args([verb, "--node", node.name()]).output()?;
+        let output = node
+            .command()
+            .args([verb, "--node", node.name()])
+            .output()?;
         ensure!(output.status.success(), "{output:?}");
     }
     await_shares(lab, count)
@@ -187,8 +250,11 @@ fn let_serve(lab: &Lab, count: usize) -> Result<()> {
 
 /// Returns the requests per second, and the daemons' CPU seconds for each.
 fn requests(lab: &Lab, load: &mut Load, window: Duration) -> Result<(f64, f64)> {
-    let daemons =
-        lab.nodes().iter().map(|node| Ok(Family::of(node.daemon()?.as_raw_nonzero().get().cast_unsigned())));
+    let daemons = lab.nodes().iter().map(|node| {
+        Ok(Family::of(
+            node.daemon()?.as_raw_nonzero().get().cast_unsigned(),
+        ))
+    });
     let daemons: Vec<Family> = daemons.collect::<Result<_>>()?;
     let cpu = || daemons.iter().map(Family::cpu).sum::<Result<Duration>>();
     let mut work = || -> Result<_> {
@@ -198,17 +264,24 @@ fn requests(lab: &Lab, load: &mut Load, window: Duration) -> Result<(f64, f64)> 
         let used = cpu()?.saturating_sub(before);
         load.close()?;
         ensure!(seen.count > 0, "nothing was answered");
-        Ok((seen.count as f64 / seen.elapsed.as_secs_f64(), used.as_secs_f64() / seen.count as f64))
+        Ok((
+            seen.count as f64 / seen.elapsed.as_secs_f64(),
+            used.as_secs_f64() / seen.count as f64,
+        ))
     };
     lab.machine("client")?.namespace().within(|| Ok(work()))?
 }
 
-/// Returns the sender's CPU seconds for each datagram. They come from many ports, so that each node gets its share.
+/// Returns the sender's CPU seconds for each datagram. They come from many ports, so that each node
+/// gets its share.
 fn send_datagrams(lab: &Lab, port: u16, window: Duration) -> Result<f64> {
     let target = SocketAddr::from((*TARGET.ip(), port));
-    let open = |_| UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(target).map(|()| socket));
-    let sockets: Vec<UdpSocket> =
-        lab.machine("client")?.namespace().within(|| (0..500).map(open).collect())?;
+    let open =
+        |_| UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(target).map(|()| socket));
+    let sockets: Vec<UdpSocket> = lab
+        .machine("client")?
+        .namespace()
+        .within(|| (0..500).map(open).collect())?;
     let (began, mut count) = (own_cpu(), 0);
     while own_cpu().saturating_sub(began) < window / 2 {
         for socket in &sockets {

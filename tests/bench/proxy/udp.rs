@@ -1,7 +1,7 @@
 //! The UDP modes: queries and replies of the sizes of DNS, beside nginx. haproxy has no UDP proxy.
 //!
-//! Each measurement starts its own proxy. Sessions outlast their clients, and their local ports would be
-//! missing in the next measurement.
+//! Each measurement starts its own proxy. Sessions outlast their clients, and their local ports
+//! would be missing in the next measurement.
 
 use std::io::{self, IoSlice};
 use std::mem::offset_of;
@@ -21,8 +21,8 @@ use crate::{BACKENDS, Mode, Options, process, tempdir};
 /// The sizes of a query and of a reply in bytes. The first byte of both is the client's number.
 const QUERY: usize = 48;
 const REPLY: usize = 128;
-/// The new sessions before they are measured. They are more than Linux has local ports by default, so chinthe
-/// has reached its limit, and each new session has to end an old one.
+/// The new sessions before they are measured. They are more than Linux has local ports by default,
+/// so chinthe has reached its limit, and each new session has to end an old one.
 const WARM_UP_SESSIONS: u64 = 30_000;
 /// A query without a reply for this time is lost.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,24 +50,49 @@ pub(crate) fn measure(
     Ok(())
 }
 
-fn sample(placement: Placement, mode: Mode, contender: Contender, window: Duration) -> Result<Sample> {
+fn sample(
+    placement: Placement,
+    mode: Mode,
+    contender: Contender,
+    window: Duration,
+) -> Result<Sample> {
     let directory = tempdir::Folder::new()?;
-    let backends = (0..BACKENDS).map(|_| bind(Ipv4Addr::new(127, 0, 0, 2))).collect::<Result<Vec<_>>>()?;
-    let addresses = backends.iter().map(UdpSocket::local_addr).collect::<io::Result<Vec<_>>>()?;
+    let backends = (0..BACKENDS)
+        .map(|_| bind(Ipv4Addr::new(127, 0, 0, 2)))
+        .collect::<Result<Vec<_>>>()?;
+    let addresses = backends
+        .iter()
+        .map(UdpSocket::local_addr)
+        .collect::<io::Result<Vec<_>>>()?;
     process::pin(placement.proxy_core()).context("pinning needs two cores")?;
-    let mut proxy =
-        Running::start_udp(contender, mode.job, placement.threads(), &addresses, directory.path())?;
+    let mut proxy = Running::start_udp(
+        contender,
+        mode.job,
+        placement.threads(),
+        &addresses,
+        directory.path(),
+    )?;
     process::pin(placement.load_core()).context("pinning needs two cores")?;
     let address = proxy.address;
     proxy.wait_until(|| serves(address, &backends), directory.path())?;
 
     let mut load = Load::new(mode, address, backends)?;
-    let sessions = if mode.job == Job::Connections { WARM_UP_SESSIONS } else { 0 };
+    let sessions = if mode.job == Job::Connections {
+        WARM_UP_SESSIONS
+    } else {
+        0
+    };
     load.run(|seen| seen.elapsed >= window / 4 && seen.count >= sessions)?;
     let family = proxy.family().context("no process")?;
     let before = family.cpu()?;
     let seen = load.run(|seen| seen.elapsed >= window)?;
-    Ok(Sample::new(mode.job, mode.clients, &seen, family.cpu()?.saturating_sub(before), 0))
+    Ok(Sample::new(
+        mode.job,
+        mode.clients,
+        &seen,
+        family.cpu()?.saturating_sub(before),
+        0,
+    ))
 }
 
 /// Whether a query gets a reply.
@@ -85,9 +110,9 @@ fn serves(proxy: SocketAddr, backends: &[UdpSocket]) -> Result<bool> {
 
 /// Clients and backends in one thread. Each client sends its next query when it has the reply.
 ///
-/// A proxy identifies a session by the client's address and port. All clients share one socket, and differ in
-/// their source addresses. With a socket for each query, the load would be slower than the proxies, and a port
-/// that is used again would find its old session.
+/// A proxy identifies a session by the client's address and port. All clients share one socket, and
+/// differ in their source addresses. With a socket for each query, the load would be slower than
+/// the proxies, and a port that is used again would find its old session.
 struct Load {
     mode: Mode,
     proxy: SockAddr,
@@ -112,14 +137,18 @@ impl Load {
         })
     }
 
-    /// Sends queries until `is_enough`, and waits for the last replies. Fails if a query or a reply is lost.
+    /// Sends queries until `is_enough`, and waits for the last replies. Fails if a query or a reply
+    /// is lost.
     fn run(&mut self, is_enough: impl Fn(&Seen) -> bool) -> Result<Seen> {
         let (began, cpu) = (Instant::now(), own_cpu());
         let mut seen = Seen::default();
         let mut reply = [0; REPLY];
         (0..self.mode.clients).try_for_each(|client| self.send_query(client))?;
         while self.sent_at.iter().any(Option::is_some) {
-            ensure!(wait_for_datagram(&self.socket, &self.backends, TIMEOUT)?, "a query got no reply");
+            ensure!(
+                wait_for_datagram(&self.socket, &self.backends, TIMEOUT)?,
+                "a query got no reply"
+            );
             self.backends.iter().try_for_each(reply_to_queries)?;
             while let Some((length, _)) = receive(&self.socket, &mut reply)? {
                 ensure!(length == REPLY, "a reply has {length} of {REPLY} bytes");
@@ -139,11 +168,18 @@ impl Load {
 
     fn send_query(&mut self, client: usize) -> Result<()> {
         // The sources are in 127.128.0.0/10.
-        let number = if self.mode.job == Job::Connections { self.queries % (1 << 22) } else { client as u32 };
+        let number = if self.mode.job == Job::Connections {
+            self.queries % (1 << 22)
+        } else {
+            client as u32
+        };
         let control = source_control(Ipv4Addr::from_bits(0x7f80_0000 + number));
         let query = [u8::try_from(client)?; QUERY];
         let data = [IoSlice::new(&query)];
-        let message = MsgHdr::new().with_addr(&self.proxy).with_buffers(&data).with_control(&control);
+        let message = MsgHdr::new()
+            .with_addr(&self.proxy)
+            .with_buffers(&data)
+            .with_control(&control);
         self.queries += 1;
         self.sent_at[client] = Some(Instant::now());
         SockRef::from(&self.socket).sendmsg(&message, 0)?;
@@ -156,9 +192,18 @@ fn source_control(source: Ipv4Addr) -> [u8; CONTROL_LENGTH] {
     let mut control = [0; CONTROL_LENGTH];
     let mut put = |at: usize, bytes: &[u8]| control[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &CONTROL_LENGTH.to_ne_bytes());
-    put(offset_of!(cmsghdr, cmsg_level), &libc::IPPROTO_IP.to_ne_bytes());
-    put(offset_of!(cmsghdr, cmsg_type), &libc::IP_PKTINFO.to_ne_bytes());
-    put(size_of::<cmsghdr>() + offset_of!(in_pktinfo, ipi_spec_dst), &source.octets());
+    put(
+        offset_of!(cmsghdr, cmsg_level),
+        &libc::IPPROTO_IP.to_ne_bytes(),
+    );
+    put(
+        offset_of!(cmsghdr, cmsg_type),
+        &libc::IP_PKTINFO.to_ne_bytes(),
+    );
+    put(
+        size_of::<cmsghdr>() + offset_of!(in_pktinfo, ipi_spec_dst),
+        &source.octets(),
+    );
     control
 }
 
@@ -186,8 +231,15 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<(usize, Socke
 }
 
 /// Returns false if none of the sockets has a datagram within `timeout`.
-fn wait_for_datagram(client: &UdpSocket, backends: &[UdpSocket], timeout: Duration) -> Result<bool> {
-    let mut sockets: Vec<_> =
-        backends.iter().chain([client]).map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+fn wait_for_datagram(
+    client: &UdpSocket,
+    backends: &[UdpSocket],
+    timeout: Duration,
+) -> Result<bool> {
+    let mut sockets: Vec<_> = backends
+        .iter()
+        .chain([client])
+        .map(|socket| PollFd::new(socket, PollFlags::IN))
+        .collect();
     Ok(poll(&mut sockets, Some(&Timespec::try_from(timeout)?))? > 0)
 }

@@ -16,19 +16,28 @@ use crate::support::racks::{self, Speaker, on_hub};
 use crate::support::scene::{self, PATIENCE, VIP};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300).rewrites_packets().heavy(),
-    test_fn!(only_a_power_off_ends_connections_with_frr_and_mtu_1300).rewrites_packets().heavy(),
-    test_fn!(only_a_power_off_ends_connections_with_bird).rewrites_packets().heavy(),
+    test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(only_a_power_off_ends_connections_with_frr_and_mtu_1300)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(only_a_power_off_ends_connections_with_bird)
+        .rewrites_packets()
+        .heavy(),
     test_fn!(syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall)
         .rewrites_packets(),
     test_fn!(a_node_that_clients_would_not_reach_gets_no_share).rewrites_packets(),
     test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip)
         .rewrites_packets(),
     test_fn!(the_connections_of_a_removed_port_continue_on_all_nodes).rewrites_packets(),
-    test_fn!(the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger).rewrites_packets(),
+    test_fn!(the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger)
+        .rewrites_packets(),
     test_fn!(one_holder_with_a_route_keeps_its_connections_when_the_vip_moves).rewrites_packets(),
     test_fn!(routed_vips_come_and_go_also_in_the_subnet_of_the_nodes).rewrites_packets(),
-    test_fn!(outside in_the_lab_a_node_joins_and_leaves_under_open_connections).rewrites_packets().heavy(),
+    test_fn!(outside in_the_lab_a_node_joins_and_leaves_under_open_connections)
+        .rewrites_packets()
+        .heavy(),
 ];
 
 fn only_a_power_off_ends_connections_on_a_segment_with_mtu_1300(sandbox: Sandbox) -> Outcome {
@@ -45,7 +54,8 @@ fn only_a_power_off_ends_connections_with_bird(sandbox: Sandbox) -> Outcome {
 
 /// A join, a drain, upgrades, a move and a power-off, under 1,000 open connections.
 ///
-/// `CHINTHE_NODES` sets another number of nodes than 3. On two cores, 8 nodes need an optimized program.
+/// `CHINTHE_NODES` sets another number of nodes than 3. On two cores, 8 nodes need an optimized
+/// program.
 fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     let nodes: usize = std::env::var("CHINTHE_NODES").map_or(Ok(3), |count| count.parse())?;
     let Some(cluster) = Cluster::prepare(sandbox, nodes, speaker, mtu, "active = 'all'")? else {
@@ -57,7 +67,8 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     cluster.await_shares(&without(nodes))?;
     cluster.await_holder(1)?;
     let targets = cluster.targets(SESSIONS_PORT);
-    let sessions = cluster.on_client(|| Sessions::open_to(&targets, 1000, Duration::from_millis(300)))?;
+    let sessions =
+        cluster.on_client(|| Sessions::open_to(&targets, 1000, Duration::from_millis(300)))?;
     let mut open = cluster.connect(40)?;
     // The time limit allows a repeated SYN.
     let plan = ClientPlan {
@@ -70,7 +81,9 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     let mut continue_all = |after: &str| -> Outcome {
         let since = Instant::now();
         eprintln!("{:.1?}: {after}", since - began);
-        lab.wait_for(&format!("progress after {after}"), PATIENCE, || sessions.have_progressed_since(since))?;
+        lab.wait_for(&format!("progress after {after}"), PATIENCE, || {
+            sessions.have_progressed_since(since)
+        })?;
         echo(&open).map_err(|error| format!("after {after}: {error}"))?;
         open.extend(cluster.connect(10)?);
         Ok(())
@@ -100,7 +113,10 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     cluster.await_well()?;
 
     let lost = cluster.count("active", "sessions", &[2])?[0];
-    let mut client = lab.client(ClientPlan { timeout: Duration::from_millis(900), ..plan })?;
+    let mut client = lab.client(ClientPlan {
+        timeout: Duration::from_millis(900),
+        ..plan
+    })?;
     lab.wait_for("an answer", PATIENCE, || client.total().answered() > 0)?;
     if cluster.is_routed {
         racks::silence(2)?;
@@ -111,24 +127,36 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     cluster.node(2).power_off()?;
     cluster.await_shares(&without(2))?;
     let recovered_at = Instant::now();
-    lab.wait_for("more answers", PATIENCE, || client.tally(recovered_at).answered() > 100)?;
+    lab.wait_for("more answers", PATIENCE, || {
+        client.tally(recovered_at).answered() > 100
+    })?;
     client.finish();
-    let failed = client.exchanges(died_at).into_iter().filter(|exchange| exchange.outcome.is_err());
-    let outage =
-        failed.map(|exchange| exchange.started.saturating_duration_since(died_at)).max().unwrap_or_default();
+    let failed = client
+        .exchanges(died_at)
+        .into_iter()
+        .filter(|exchange| exchange.outcome.is_err());
+    let outage = failed
+        .map(|exchange| exchange.started.saturating_duration_since(died_at))
+        .max()
+        .unwrap_or_default();
     let survivors = sessions.finish();
     eprintln!(
         "the last failed connection began {outage:?} after the power-off; the node had {lost}; {survivors:?}"
     );
     assert!(outage < Duration::from_secs(2), "{outage:?}");
-    assert!(lost > 0 && survivors.survived == survivors.all - lost, "{survivors:?}, the node had {lost}");
+    assert!(
+        lost > 0 && survivors.survived == survivors.all - lost,
+        "{survivors:?}, the node had {lost}"
+    );
     Ok(())
 }
 
 fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let Some(cluster) = Cluster::start(sandbox, None)? else {
+        return Ok(());
+    };
     let monitor = cluster.lab.arp_monitor(VIP)?;
     for node in cluster.lab.nodes() {
         // The value 2 means always.
@@ -145,28 +173,67 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
     for target in cluster.targets(ECHO_PORT) {
         let before = cluster.count("total", "datagrams", &[1, 2, 3])?;
         for _ in 0..60 {
-            let socket = cluster
-                .on_client(|| UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }))?;
-            socket.connect(target).and_then(|()| socket.set_read_timeout(Some(PATIENCE)))?;
+            let socket = cluster.on_client(|| {
+                UdpSocket::bind(if target.is_ipv4() {
+                    "0.0.0.0:0"
+                } else {
+                    "[::]:0"
+                })
+            })?;
+            socket
+                .connect(target)
+                .and_then(|()| socket.set_read_timeout(Some(PATIENCE)))?;
             socket.send(b"hello")?;
             assert_eq!(socket.recv(&mut [0; 16])?, 5);
         }
         let after = cluster.count("total", "datagrams", &[1, 2, 3])?;
-        assert!(after.iter().zip(&before).all(|(after, before)| after > before), "{before:?}, {after:?}");
+        assert!(
+            after
+                .iter()
+                .zip(&before)
+                .all(|(after, before)| after > before),
+            "{before:?}, {after:?}"
+        );
     }
-    assert!(cluster.count("active", "echo", &[1, 2, 3])?.iter().all(|count| *count > 0));
-    assert!(monitor.requests() > 0 && monitor.double_answers() == 0, "{:?}", monitor.doubles());
-    assert_eq!(cluster.node(2).metric("chinthe_vip_share{vip=\"vi_1\"}")?, Some(1.0 / 3.0));
-    assert!(cluster.tell(2, "status")?.contains("ha1 33 %, ha2 33 %, ha3 33 %"));
-    assert!(cluster.node(2).get("/")?.contains("ha1 33 %, ha2 33 %, ha3 33 %"));
+    assert!(
+        cluster
+            .count("active", "echo", &[1, 2, 3])?
+            .iter()
+            .all(|count| *count > 0)
+    );
+    assert!(
+        monitor.requests() > 0 && monitor.double_answers() == 0,
+        "{:?}",
+        monitor.doubles()
+    );
+    assert_eq!(
+        cluster.node(2).metric("chinthe_vip_share{vip=\"vi_1\"}")?,
+        Some(1.0 / 3.0)
+    );
+    assert!(
+        cluster
+            .tell(2, "status")?
+            .contains("ha1 33 %, ha2 33 %, ha3 33 %")
+    );
+    assert!(
+        cluster
+            .node(2)
+            .get("/")?
+            .contains("ha1 33 %, ha2 33 %, ha3 33 %")
+    );
     Ok(())
 }
 
 fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let Some(cluster) = Cluster::start(sandbox, None)? else {
+        return Ok(());
+    };
     let ha3 = cluster.node(3);
     let doctor = |status| {
-        ha3.command().args(["doctor", "--node", "ha3", "--config"]).arg(ha3.config()).exit_with(&[status])
+        ha3.command()
+            .args(["doctor", "--node", "ha3", "--config"])
+            .arg(ha3.config())
+            .exit_with(&[status])
     };
     cluster.await_well()?;
     doctor(0)?;
@@ -178,18 +245,43 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
     cluster.await_shares(&[1, 2])?;
     cluster.connect(30)?;
     // The node hears of its failed checks after the holder may have.
-    let is_named = || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
-    cluster.lab.wait_for("the node's doctor to report it", PATIENCE, is_named)?;
-    let is_degraded = || cluster.node(1).command().arg("status").exit_with(&[3]).is_ok();
-    cluster.lab.wait_for("the holder to report it", PATIENCE, is_degraded)?;
+    let is_named =
+        || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
+    cluster
+        .lab
+        .wait_for("the node's doctor to report it", PATIENCE, is_named)?;
+    let is_degraded = || {
+        cluster
+            .node(1)
+            .command()
+            .arg("status")
+            .exit_with(&[3])
+            .is_ok()
+    };
+    cluster
+        .lab
+        .wait_for("the holder to report it", PATIENCE, is_degraded)?;
     on_hub("nft delete table netdev switch")?;
     cluster.await_shares(&[1, 2, 3])?;
 
     // A holder without a share still spreads.
-    let rule = |rule: String| (format!("nft insert rule inet firewall input iif != lo {rule} drop"), "true");
+    let rule = |rule: String| {
+        (
+            format!("nft insert rule inet firewall input iif != lo {rule} drop"),
+            "true",
+        )
+    };
     for (number, (fault, repair), finding) in [
-        (1, rule(format!("tcp dport {ECHO_PORT}")), "can't reach `echo` through `vi_1`"),
-        (2, rule(format!("ip daddr {VIP} tcp dport 80")), "can't reach `web` through `vi_1`"),
+        (
+            1,
+            rule(format!("tcp dport {ECHO_PORT}")),
+            "can't reach `echo` through `vi_1`",
+        ),
+        (
+            2,
+            rule(format!("ip daddr {VIP} tcp dport 80")),
+            "can't reach `web` through `vi_1`",
+        ),
         (
             3,
             rule(format!("ip6 daddr {TARGET_IPV6} udp dport {ECHO_PORT}")),
@@ -197,7 +289,10 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
         ),
         (
             2,
-            ("ip route delete default".into(), "ip route add default via 192.168.56.1"),
+            (
+                "ip route delete default".into(),
+                "ip route add default via 192.168.56.1",
+            ),
             "lacks a default route",
         ),
         (
@@ -209,9 +304,21 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
             "the gateway of `ha3` doesn't answer",
         ),
     ] {
-        let run = |script: &str| cluster.node(number).machine().command("sh").args(["-ec", script]).succeed();
+        let run = |script: &str| {
+            cluster
+                .node(number)
+                .machine()
+                .command("sh")
+                .args(["-ec", script])
+                .succeed()
+        };
         run(&fault)?;
-        cluster.await_shares(&[1, 2, 3].into_iter().filter(|other| *other != number).collect::<Vec<_>>())?;
+        cluster.await_shares(
+            &[1, 2, 3]
+                .into_iter()
+                .filter(|other| *other != number)
+                .collect::<Vec<_>>(),
+        )?;
         cluster.connect(30)?;
         cluster.await_problem(finding)?;
         run(repair)?;
@@ -225,17 +332,30 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
 fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+        return Ok(());
+    };
     cluster.await_well()?;
     for (rule, shares, finding) in [
-        (format!("iif != lo ip daddr {}", cluster.vip[0]), &[1, 2][..], "on `ha3`"),
         (
-            format!("iifname uplink ip6 daddr {} udp dport {ECHO_PORT}", cluster.vip[1]),
+            format!("iif != lo ip daddr {}", cluster.vip[0]),
+            &[1, 2][..],
+            "on `ha3`",
+        ),
+        (
+            format!(
+                "iifname uplink ip6 daddr {} udp dport {ECHO_PORT}",
+                cluster.vip[1]
+            ),
             &[1, 2, 3],
             "by way of its router",
         ),
         // New clients don't need the tunnel.
-        (format!("iifname chinthe0 tcp dport {ECHO_PORT}"), &[1, 2, 3], "through the tunnel"),
+        (
+            format!("iifname chinthe0 tcp dport {ECHO_PORT}"),
+            &[1, 2, 3],
+            "through the tunnel",
+        ),
     ] {
         cluster
             .node(3)
@@ -253,7 +373,10 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
     let switch_sessions = |nodes: &[usize], word: &str| {
         let birdc = |node| cluster.node(node).machine().command("birdc");
         nodes.iter().try_for_each(|node| {
-            birdc(*node).args(["-s", "/run/chinthe/bird.ctl", word, "all"]).succeed().map(drop)
+            birdc(*node)
+                .args(["-s", "/run/chinthe/bird.ctl", word, "all"])
+                .succeed()
+                .map(drop)
         })
     };
     switch_sessions(&[1, 2, 3], "disable")?;
@@ -268,10 +391,15 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
 }
 
 fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let Some(cluster) = Cluster::start(sandbox, None)? else {
+        return Ok(());
+    };
     let open = cluster.connect(40)?;
     let text = config(3, cluster.vip, false, "active = 'all'");
-    let text = text.replace(&format!("['0.0.0.0:{ECHO_PORT}', '[::]:{ECHO_PORT}']"), "['0.0.0.0:9002']");
+    let text = text.replace(
+        &format!("['0.0.0.0:{ECHO_PORT}', '[::]:{ECHO_PORT}']"),
+        "['0.0.0.0:9002']",
+    );
     for node in cluster.lab.nodes() {
         fs::write(node.config(), &text)?;
         host::prepare(node)?;
@@ -280,40 +408,80 @@ fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> 
     cluster.await_well()?;
     let [target, _] = cluster.targets(ECHO_PORT);
     let refusal = cluster.on_client(|| Ok(TcpStream::connect_timeout(&target, PATIENCE)))?;
-    assert_eq!(refusal.map(drop).map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
+    assert_eq!(
+        refusal.map(drop).map_err(|error| error.kind()),
+        Err(io::ErrorKind::ConnectionRefused)
+    );
     echo(&open)
 }
 
-fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
+fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
+    sandbox: Sandbox,
+) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+        return Ok(());
+    };
     let (lab, ha1, ha2) = (&cluster.lab, cluster.node(1), cluster.node(2));
     cluster.await_well()?;
-    ha2.command().args(["doctor", "--node", "ha2", "--config"]).arg(ha2.config()).succeed()?;
+    ha2.command()
+        .args(["doctor", "--node", "ha2", "--config"])
+        .arg(ha2.config())
+        .succeed()?;
     let tunnel = "ip link add chinthe0 type vxlan id 77 dstport 7782";
-    lab.machine("web1")?.command("sh").args(["-c", tunnel]).succeed()?;
+    lab.machine("web1")?
+        .command("sh")
+        .args(["-c", tunnel])
+        .succeed()?;
     save_rules(lab, ha2)?;
 
     // A frame for all machines, with the type for experiments, and a counter behind the tunnel.
-    let frame = [&[8, 0, 0, 0, 0, 0, 77, 0][..], &[0xff; 6], &[2; 6], &[0x88, 0xb5], &[0; 46]].concat();
+    let frame = [
+        &[8, 0, 0, 0, 0, 0, 77, 0][..],
+        &[0xff; 6],
+        &[2; 6],
+        &[0x88, 0xb5],
+        &[0; 46],
+    ]
+    .concat();
     let counter = "table netdev test { chain frames { type filter hook ingress device chinthe0 priority 0; ether type 0x88b5 counter; }; }";
     ha2.machine().command("nft").arg(counter).succeed()?;
     let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(&frame, "10.0.2.2:7782");
     cluster.on_client(send)?;
     ha1.machine().namespace().within(send)?;
-    let listing = || ha2.machine().command("nft").arg("list table netdev test").succeed().expect("nft works");
-    lab.wait_for("the node's frame", PATIENCE, || !listing().contains("packets 0"))?;
+    let listing = || {
+        ha2.machine()
+            .command("nft")
+            .arg("list table netdev test")
+            .succeed()
+            .expect("nft works")
+    };
+    lab.wait_for("the node's frame", PATIENCE, || {
+        !listing().contains("packets 0")
+    })?;
     assert!(listing().contains("packets 1 "), "{}", listing());
 
     let open = cluster.connect(30)?;
-    ha2.machine().command("ip").args(["link", "delete", "chinthe0"]).succeed()?;
-    let has_vip =
-        || ha2.machine().command("ip").arg("address").succeed().is_ok_and(|all| all.contains("10.99.0.1/"));
+    ha2.machine()
+        .command("ip")
+        .args(["link", "delete", "chinthe0"])
+        .succeed()?;
+    let has_vip = || {
+        ha2.machine()
+            .command("ip")
+            .arg("address")
+            .succeed()
+            .is_ok_and(|all| all.contains("10.99.0.1/"))
+    };
     lab.wait_for("another tunnel", PATIENCE, has_vip)?;
     cluster.await_shares(&[1, 2, 3])?;
-    // A FIN that arrives during one of the faults below may never reach its node. That node would then wait for the connection
-    // when it stops, as it does for any idle client.
+    // A FIN that arrives during one of the faults below may never reach its node. That node would
+    // then wait for the connection when it stops, as it does for any idle client.
     drop(open);
-    let are_closed = || cluster.count("active", "echo", &[1, 2, 3]).is_ok_and(|open| open == [0; 3]);
+    let are_closed = || {
+        cluster
+            .count("active", "echo", &[1, 2, 3])
+            .is_ok_and(|open| open == [0; 3])
+    };
     lab.wait_for("the connections to end", PATIENCE, are_closed)?;
 
     for node in [2, 1] {
@@ -329,15 +497,31 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(sandb
     cluster.connect(10)?;
     ha1.wait_exit(PATIENCE)?;
     for node in [ha1, ha2] {
-        lab.wait_for("the VIP to be gone", PATIENCE, || !scene::has_address(node.machine(), cluster.vip[0]))?;
+        lab.wait_for("the VIP to be gone", PATIENCE, || {
+            !scene::has_address(node.machine(), cluster.vip[0])
+        })?;
     }
-    assert!(!ha1.machine().command("ip").arg("link").succeed()?.contains("chinthe"));
-    assert!(!ha1.machine().command("nft").arg("list tables").succeed()?.contains("chinthe"));
+    assert!(
+        !ha1.machine()
+            .command("ip")
+            .arg("link")
+            .succeed()?
+            .contains("chinthe")
+    );
+    assert!(
+        !ha1.machine()
+            .command("nft")
+            .arg("list tables")
+            .succeed()?
+            .contains("chinthe")
+    );
     Ok(())
 }
 
 fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::prepare(sandbox, 3, Some(Speaker::Bird), 1500, "")? else { return Ok(()) };
+    let Some(cluster) = Cluster::prepare(sandbox, 3, Some(Speaker::Bird), 1500, "")? else {
+        return Ok(());
+    };
     let lab = &cluster.lab;
     lab.nodes().iter().try_for_each(Node::start)?;
     cluster.await_holder(1)?;
@@ -355,16 +539,28 @@ fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: San
 
     // The holder's routing daemon ends, which only the path checks show.
     cluster.await_well()?;
-    let is_checked =
-        || cluster.node(1).status().is_ok_and(|status| status["vips"][0]["path_checks"].is_object());
+    let is_checked = || {
+        cluster
+            .node(1)
+            .status()
+            .is_ok_and(|status| status["vips"][0]["path_checks"].is_object())
+    };
     lab.wait_for("a path check", PATIENCE, is_checked)?;
-    cluster.node(1).machine().command("birdc").args(["-s", "/run/chinthe/bird.ctl", "down"]).succeed()?;
+    cluster
+        .node(1)
+        .machine()
+        .command("birdc")
+        .args(["-s", "/run/chinthe/bird.ctl", "down"])
+        .succeed()?;
     racks::await_routes(lab, &[2])?;
     cluster.connect(2)?;
 
     // A reload lets all nodes serve.
     for node in lab.nodes() {
-        fs::write(node.config(), config(3, cluster.vip, true, "active = 'all'"))?;
+        fs::write(
+            node.config(),
+            config(3, cluster.vip, true, "active = 'all'"),
+        )?;
     }
     cluster.tell(2, "reload --cluster")?;
     racks::await_routes(lab, &[2, 3])?;
@@ -372,18 +568,34 @@ fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: San
 }
 
 fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
-    let (open, first) = (cluster.connect(20)?, config(3, cluster.vip, true, "active = 'all'"));
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+        return Ok(());
+    };
+    let (open, first) = (
+        cluster.connect(20)?,
+        config(3, cluster.vip, true, "active = 'all'"),
+    );
     let reload = |text: &str| -> Outcome {
-        cluster.lab.nodes().iter().try_for_each(|node| fs::write(node.config(), text))?;
+        cluster
+            .lab
+            .nodes()
+            .iter()
+            .try_for_each(|node| fs::write(node.config(), text))?;
         Ok(cluster.tell(1, "reload --cluster").map(drop)?)
     };
     for address in ["10.0.1.77", "10.99.0.2"] {
-        let vip = format!("name = 'vi_2'\naddress = '{address}'\nactive = 'all'\nannounce = 'route'");
+        let vip =
+            format!("name = 'vi_2'\naddress = '{address}'\nactive = 'all'\nannounce = 'route'");
         reload(&format!("{first}[[vip]]\n{vip}\nplacement = 'address'\n"))?;
-        let count_routes =
-            || on_hub(&format!("ip route show {address}")).expect("ip works").matches("rack").count();
-        cluster.lab.wait_for("the routes", PATIENCE, || count_routes() == 3)?;
+        let count_routes = || {
+            on_hub(&format!("ip route show {address}"))
+                .expect("ip works")
+                .matches("rack")
+                .count()
+        };
+        cluster
+            .lab
+            .wait_for("the routes", PATIENCE, || count_routes() == 3)?;
         let target = SocketAddr::new(address.parse()?, ECHO_PORT);
         let connect = |_| TcpStream::connect_timeout(&target, PATIENCE);
         echo(&cluster.on_client(|| (0..30).map(connect).collect::<io::Result<Vec<_>>>())?)?;
@@ -396,9 +608,12 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
 }
 
 fn in_the_lab_a_node_joins_and_leaves_under_open_connections() -> Outcome {
-    let printed = std::process::Command::new(scene::CHINTHE).args(["lab", "--script", "scale"]).succeed()?;
+    let printed = std::process::Command::new(scene::CHINTHE)
+        .args(["lab", "--script", "scale"])
+        .succeed()?;
     assert!(
-        printed.contains("ha2, ha3, ha4 get 33 %") && printed.contains("200 of 200 open connections"),
+        printed.contains("ha2, ha3, ha4 get 33 %")
+            && printed.contains("200 of 200 open connections"),
         "{printed}"
     );
     Ok(())

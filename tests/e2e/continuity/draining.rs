@@ -5,7 +5,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
+use chinthe_lab::{
+    ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6,
+};
 
 use crate::election::client_network;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -15,44 +17,71 @@ use crate::support::reload::{change, file};
 use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait).rewrites_packets(),
+    test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait)
+        .rewrites_packets(),
     test_fn!(open_connections_continue_while_the_vip_moves_there_and_back).rewrites_packets(),
     test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice).rewrites_packets(),
     test_fn!(connections_that_outlive_their_time_are_closed).rewrites_packets(),
-    test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip).rewrites_packets(),
-    test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes).rewrites_packets(),
-    test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies).rewrites_packets(),
-    test_fn!(no_new_connection_fails_or_waits_during_planned_moves).rewrites_packets().heavy(),
-    test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves).rewrites_packets().heavy(),
-    test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues).rewrites_packets(),
-    test_fn!(a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before)
+    test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip)
         .rewrites_packets(),
+    test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes)
+        .rewrites_packets(),
+    test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies).rewrites_packets(),
+    test_fn!(no_new_connection_fails_or_waits_during_planned_moves)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues).rewrites_packets(),
+    test_fn!(
+        a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before
+    )
+    .rewrites_packets(),
 ];
 
 const CONNECTIONS: usize = 20;
 
 fn start(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
-    Ok(Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?)
+    Ok(Scene::of(
+        scene::post(sandbox).config(ConfigSource::Proxied),
+    )?)
 }
 
 /// Open connections through the VIP that a node keeps although another one holds it.
 fn kept(node: &Node) -> f64 {
-    node.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}").ok().flatten().unwrap_or_default()
+    node.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")
+        .ok()
+        .flatten()
+        .unwrap_or_default()
 }
 
 /// The VIP's addresses on the loopback interface, and the rules and routes for moved connections.
 fn leftovers(machine: &Machine) -> String {
-    let run =
-        |program: &str, words: &[&str]| machine.command(program).args(words).succeed().expect("it works");
+    let run = |program: &str, words: &[&str]| {
+        machine
+            .command(program)
+            .args(words)
+            .succeed()
+            .expect("it works")
+    };
     let addresses = run("ip", &["-oneline", "address", "show", "dev", "lo"]);
-    let addresses = addresses.lines().filter(|line| line.contains(&VIP.to_string()));
-    let tables = run("nft", &["list", "tables"]);
-    let tables = tables
+    let addresses = addresses
         .lines()
-        .filter(|line| ["table arp", "table ip ", "table ip6"].iter().any(|family| line.starts_with(family)));
+        .filter(|line| line.contains(&VIP.to_string()));
+    let tables = run("nft", &["list", "tables"]);
+    let tables = tables.lines().filter(|line| {
+        ["table arp", "table ip ", "table ip6"]
+            .iter()
+            .any(|family| line.starts_with(family))
+    });
     let routes = run("ip", &["route"]);
     let routes = routes.lines().filter(|line| line.starts_with("254."));
-    addresses.chain(tables).chain(routes).collect::<Vec<_>>().join("\n")
+    addresses
+        .chain(tables)
+        .chain(routes)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn assert_all_survive(sessions: Sessions) {
@@ -66,29 +95,42 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let first = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || {
+        kept(ha1) >= CONNECTIONS as f64
+    })?;
     let status = ha1.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize");
     assert_eq!(ha1.metric("chinthe_vip_draining{vip=\"vi_1\"}")?, Some(1.0));
     // An alert fires if the address is present on a node that does not hold the VIP.
-    assert_eq!(ha1.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?, Some(0.0));
+    assert_eq!(
+        ha1.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?,
+        Some(0.0)
+    );
     tell(&scene.lab, &["status"])?;
     let second = scene.lab.sessions(CONNECTIONS)?;
     let moved = Instant::now();
-    scene.lab.wait_for("all connections to continue", PATIENCE, || {
-        first.have_progressed_since(moved) && second.have_progressed_since(moved)
-    })?;
+    scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, || {
+            first.have_progressed_since(moved) && second.have_progressed_since(moved)
+        })?;
     scene.moves_to("ha1", |lab| tell(lab, &["ready", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha2 to count its own", PATIENCE, || kept(ha2) >= CONNECTIONS as f64)?;
-    let moved = Instant::now();
-    scene.lab.wait_for("all connections to continue", PATIENCE, || {
-        first.have_progressed_since(moved) && second.have_progressed_since(moved)
+    scene.lab.wait_for("ha2 to count its own", PATIENCE, || {
+        kept(ha2) >= CONNECTIONS as f64
     })?;
+    let moved = Instant::now();
+    scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, || {
+            first.have_progressed_since(moved) && second.have_progressed_since(moved)
+        })?;
     assert_all_survive(first);
     assert_all_survive(second);
     scene.assert_one_answerer();
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+            leftovers(node.machine()).is_empty()
+        })?;
     }
     Ok(())
 }
@@ -101,7 +143,9 @@ fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: S
     let stopping = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(stopping))?;
+        .wait_for("all connections to continue", PATIENCE, || {
+            sessions.have_progressed_since(stopping)
+        })?;
     assert!(ha1.daemon().is_ok(), "it waits for them");
     assert_all_survive(sessions);
     ha1.wait_exit(PATIENCE)?;
@@ -120,29 +164,53 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     let text = fs::read_to_string(ha1.config())?;
-    fs::write(ha1.config(), text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"))?;
+    fs::write(
+        ha1.config(),
+        text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"),
+    )?;
     tell(&scene.lab, &["reload"])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
-    scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || {
+        kept(ha1) >= CONNECTIONS as f64
+    })?;
+    scene.lab.wait_for("nothing to be left", PATIENCE, || {
+        leftovers(ha1.machine()).is_empty()
+    })?;
     assert!(sessions.finish().survived < CONNECTIONS);
     Ok(())
 }
 
 fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
     let since = Instant::now();
-    let have_progressed = || all.iter().all(|sessions| sessions.have_progressed_since(since));
-    Ok(scene.lab.wait_for("all connections to continue", PATIENCE, have_progressed)?)
+    let have_progressed = || {
+        all.iter()
+            .all(|sessions| sessions.have_progressed_since(since))
+    };
+    Ok(scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, have_progressed)?)
 }
 
-fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Proxied).without_daemons().start()?;
+fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = scene::post(sandbox)
+        .nodes(3)
+        .config(ConfigSource::Proxied)
+        .without_daemons()
+        .start()?;
     // The listeners come with a reload, when the daemon has no privileges any more.
     let text = fs::read_to_string(lab.node("ha1")?.config())?;
-    let text = text.replace("0.0.0.0:", &format!("{VIP}:")).replace("[::]:", &format!("[{TARGET_IPV6}]:"));
+    let text = text
+        .replace("0.0.0.0:", &format!("{VIP}:"))
+        .replace("[::]:", &format!("[{TARGET_IPV6}]:"));
     for node in lab.nodes() {
-        fs::write(node.config(), text.replace(":69]:9000", ":69]:9002").replace(".69:9000", ".69:9002"))?;
+        fs::write(
+            node.config(),
+            text.replace(":69]:9000", ":69]:9002")
+                .replace(".69:9000", ".69:9002"),
+        )?;
         node.start()?;
     }
     let scene = Scene::watch(lab)?;
@@ -169,14 +237,21 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(sa
     all.into_iter().for_each(assert_all_survive);
     scene.assert_one_answerer();
     for node in scene.lab.nodes() {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+            leftovers(node.machine()).is_empty()
+        })?;
     }
     Ok(())
 }
 
-fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(sandbox: Sandbox) -> Outcome {
+fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(
+    sandbox: Sandbox,
+) -> Outcome {
     let (client, lab) = client_network::start(sandbox)?;
-    let open = lab.machine("client")?.namespace().within(|| TcpStream::connect((client_network::VIP, 80)))?;
+    let open = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((client_network::VIP, 80)))?;
     let began = Instant::now();
     tell(&lab, &["move", "vi_1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
@@ -193,14 +268,18 @@ fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outc
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.moves_to("ha1", |_| ha2.power_off())?;
     await_progress(&scene, &sessions)?;
-    scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
+    scene.lab.wait_for("nothing to be left", PATIENCE, || {
+        leftovers(ha1.machine()).is_empty()
+    })?;
 
     scene.moves_to("ha2", |_| ha2.power_on())?;
     await_progress(&scene, &sessions)?;
     assert_ne!(leftovers(ha2.machine()), "");
     ha1.kill9_daemon()?;
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+            leftovers(node.machine()).is_empty()
+        })?;
     }
     scene.assert_one_answerer();
     Ok(())
@@ -212,7 +291,9 @@ fn no_new_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Ou
 }
 
 fn no_forwarded_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
-    move_under_load(Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?)
+    move_under_load(Scene::of(
+        scene::post(sandbox).config(ConfigSource::Kernel),
+    )?)
 }
 
 fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox) -> Outcome {
@@ -238,9 +319,11 @@ fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_po
     move_while_half_open(&scene)
 }
 
-/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
+/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't
+/// begin the connection again.
 fn move_while_half_open(scene: &Scene) -> Outcome {
-    let nft = |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
+    let nft =
+        |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
     let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
                     ip daddr 192.168.56.69 tcp flags == FLAGS counter drop; }; }";
     nft("ha1", &drop_syn.replace("FLAGS", "syn | ack ip ttl 64"))?;
@@ -251,10 +334,14 @@ fn move_while_half_open(scene: &Scene) -> Outcome {
     change(ha1, &(file(ha1)? + proxied))?;
     let client = scene.lab.machine("client")?.namespace();
     let _proxied = client.within(|| TcpStream::connect((VIP, 81)))?;
-    let connecting =
-        std::thread::spawn(move || client.within(|| TcpStream::connect_timeout(&TARGET.into(), PATIENCE)));
-    let is_half_open = || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
-    scene.lab.wait_for("the backend to answer", PATIENCE, is_half_open)?;
+    let connecting = std::thread::spawn(move || {
+        client.within(|| TcpStream::connect_timeout(&TARGET.into(), PATIENCE))
+    });
+    let is_half_open =
+        || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
+    scene
+        .lab
+        .wait_for("the backend to answer", PATIENCE, is_half_open)?;
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
     let open = connecting.join().expect("it does not panic")?;
     let requests = "table ip test { chain output { type filter hook output priority 0; \
@@ -262,7 +349,10 @@ fn move_while_half_open(scene: &Scene) -> Outcome {
     nft("client", requests)?;
     assert_is_answered(open)?;
     let counter = nft("client", "list table ip test")?;
-    assert!(counter.contains("packets 1 "), "the client had to repeat its request: {counter}");
+    assert!(
+        counter.contains("packets 1 "),
+        "the client had to repeat its request: {counter}"
+    );
     Ok(())
 }
 
@@ -271,33 +361,60 @@ const SHORTEST_RETRANSMISSION: Duration = Duration::from_millis(200);
 
 /// The number of packets that the client has sent again.
 fn count_repeated_packets(scene: &Scene) -> Result<u64, Box<dyn std::error::Error>> {
-    let arguments = ["--ignore", "--noupdate", "--zeros", "--json", "TcpRetransSegs"];
-    let counters = scene.lab.machine("client")?.command("nstat").args(arguments).succeed()?;
+    let arguments = [
+        "--ignore",
+        "--noupdate",
+        "--zeros",
+        "--json",
+        "TcpRetransSegs",
+    ];
+    let counters = scene
+        .lab
+        .machine("client")?
+        .command("nstat")
+        .args(arguments)
+        .succeed()?;
     let counters: serde_json::Value = serde_json::from_str(&counters)?;
-    Ok(counters["kernel"]["TcpRetransSegs"].as_u64().ok_or("nstat has no such counter")?)
+    Ok(counters["kernel"]["TcpRetransSegs"]
+        .as_u64()
+        .ok_or("nstat has no such counter")?)
 }
 
 fn move_under_load(mut scene: Scene) -> Outcome {
-    scene.client =
-        scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
+    scene.client = scene.lab.client(ClientPlan {
+        interval: Duration::from_millis(2),
+        ..ClientPlan::of(TARGET)
+    })?;
     let (began, repeated_before) = (Instant::now(), count_repeated_packets(&scene)?);
     for next in ["ha2", "ha1"].repeat(50) {
         scene.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     scene.client.finish();
     let (tally, exchanges) = (scene.client.total(), scene.client.exchanges(began));
-    let longest =
-        exchanges.iter().map(|exchange| exchange.ended - exchange.started).max().ok_or("no request")?;
-    eprintln!("{tally:?} in {:?}; the slowest took {longest:?}", began.elapsed());
+    let longest = exchanges
+        .iter()
+        .map(|exchange| exchange.ended - exchange.started)
+        .max()
+        .ok_or("no request")?;
+    eprintln!(
+        "{tally:?} in {:?}; the slowest took {longest:?}",
+        began.elapsed()
+    );
     // A connection whose SYN is lost fails, because the client waits only for a second.
     assert_eq!(tally.failed(), 0);
-    // A busy machine delays requests, too. A lost packet also shows in the counters of the client's kernel.
+    // A busy machine delays requests, too. A lost packet also shows in the counters of the client's
+    // kernel.
     let repeated = count_repeated_packets(&scene)? - repeated_before;
-    assert!(longest < SHORTEST_RETRANSMISSION || repeated == 0, "{repeated} packets were lost: {longest:?}");
+    assert!(
+        longest < SHORTEST_RETRANSMISSION || repeated == 0,
+        "{repeated} packets were lost: {longest:?}"
+    );
     Ok(())
 }
 
-fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(sandbox: Sandbox) -> Outcome {
+fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(
+    sandbox: Sandbox,
+) -> Outcome {
     let mut scene = start(sandbox)?;
     scene.client.finish();
     let client = scene.lab.machine("client")?.namespace();
@@ -313,8 +430,10 @@ fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(san
 fn move_without_client(scene: &Scene, to: &str) -> Outcome {
     let before = scene.arp_monitor.announcements(to);
     tell(&scene.lab, &["move", "vi_1", to])?;
-    let has_moved =
-        || scene.arp_monitor.holder().as_deref() == Some(to) && scene.arp_monitor.announcements(to) > before;
+    let has_moved = || {
+        scene.arp_monitor.holder().as_deref() == Some(to)
+            && scene.arp_monitor.announcements(to) > before
+    };
     Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
 }
 

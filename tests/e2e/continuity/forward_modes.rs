@@ -1,4 +1,5 @@
-//! The same scenarios with `forward = "proxy"` and with `forward = "kernel"`. The operating guide lists the differences.
+//! The same scenarios with `forward = "proxy"` and with `forward = "kernel"`. The operating guide
+//! lists the differences.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -24,27 +25,51 @@ fn the_proxy_passes_all_scenarios(sandbox: Sandbox) -> Outcome {
 }
 
 fn the_kernel_passes_all_scenarios(sandbox: Sandbox) -> Outcome {
-    run(sandbox, "kernel", &[SCENARIOS, &UDP_SCENARIOS[..1]].concat())
+    run(
+        sandbox,
+        "kernel",
+        &[SCENARIOS, &UDP_SCENARIOS[..1]].concat(),
+    )
 }
 
 /// A session waits for a second, so the reload has to take less.
-fn the_reply_of_a_backend_that_a_reload_has_just_removed_reaches_its_client(sandbox: Sandbox) -> Outcome {
+fn the_reply_of_a_backend_that_a_reload_has_just_removed_reaches_its_client(
+    sandbox: Sandbox,
+) -> Outcome {
     run(sandbox, "proxy", &[("a late reply", late_answer)])
 }
 
 type Scenario = fn(&Service<'_>) -> Outcome;
 
 const SCENARIOS: &[(&str, Scenario)] = &[
-    ("a client waits for the first check of a new backend", first_check),
-    ("a client gets no connection and no long wait without a backend", no_backend),
-    ("a drained backend keeps its connections and gets no new ones", drained_connections),
-    ("a half-closed connection gets its answer, or ends after the timeout", half_closed),
+    (
+        "a client waits for the first check of a new backend",
+        first_check,
+    ),
+    (
+        "a client gets no connection and no long wait without a backend",
+        no_backend,
+    ),
+    (
+        "a drained backend keeps its connections and gets no new ones",
+        drained_connections,
+    ),
+    (
+        "a half-closed connection gets its answer, or ends after the timeout",
+        half_closed,
+    ),
 ];
 
 /// The proxy serves UDP in both modes, so one of these is enough for `forward = "kernel"`.
 const UDP_SCENARIOS: &[(&str, Scenario)] = &[
-    ("a session is counted from its first datagram, and ends after the timeout", counted_sessions),
-    ("a sender that began before its backend reaches it", sender_first),
+    (
+        "a session is counted from its first datagram, and ends after the timeout",
+        counted_sessions,
+    ),
+    (
+        "a sender that began before its backend reaches it",
+        sender_first,
+    ),
     (
         "a session stays with a drained backend, and leaves one that is in maintenance or removed",
         moved_sessions,
@@ -68,7 +93,13 @@ fn run(sandbox: Sandbox, mode: &'static str, scenarios: &[(&str, Scenario)]) -> 
     lab.wait_for("the VIP", PATIENCE, || has_vip(node.machine()))?;
     for (port, (name, scenario)) in (7000..).zip(scenarios) {
         eprintln!("{mode}: {name}");
-        scenario(&Service { lab: &lab, node, mode, port }).map_err(|error| format!("{name}: {error}"))?;
+        scenario(&Service {
+            lab: &lab,
+            node,
+            mode,
+            port,
+        })
+        .map_err(|error| format!("{name}: {error}"))?;
     }
     Ok(())
 }
@@ -91,11 +122,14 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Starts a backend that answers each datagram and each byte with its number. After the end of a connection whose last byte
-    /// was `?` it answers again; after `!` it keeps the connection open.
+    /// Starts a backend that answers each datagram and each byte with its number. After the end of
+    /// a connection whose last byte was `?` it answers again; after `!` it keeps the connection
+    /// open.
     fn start_backend(&self, number: u8) -> Outcome {
-        let (space, address) =
-            (self.lab.machine(&format!("web{number}"))?.namespace(), (Ipv4Addr::UNSPECIFIED, self.port));
+        let (space, address) = (
+            self.lab.machine(&format!("web{number}"))?.namespace(),
+            (Ipv4Addr::UNSPECIFIED, self.port),
+        );
         let (socket, listener) =
             space.within(|| Ok((UdpSocket::bind(address)?, TcpListener::bind(address)?)))?;
         thread::spawn(move || {
@@ -116,7 +150,10 @@ impl Service<'_> {
             io::Result::Ok(())
         };
         thread::spawn(move || {
-            listener.incoming().flatten().for_each(|stream| drop(thread::spawn(move || talk(stream))));
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|stream| drop(thread::spawn(move || talk(stream))));
         });
         Ok(())
     }
@@ -124,10 +161,14 @@ impl Service<'_> {
     /// Reloads the node with this service.
     fn configure(&self, options: &str, backends: &[u8]) -> Outcome {
         let Self { mode, port, .. } = self;
-        let backend = |number| format!("{{ name = 'web{number}', address = '192.168.56.1{number}:{port}' }}");
+        let backend =
+            |number| format!("{{ name = 'web{number}', address = '192.168.56.1{number}:{port}' }}");
         let backends = backends.iter().map(backend).collect::<Vec<_>>().join(", ");
-        let check =
-            if options.contains("check") { "" } else { "check = { interval = '100ms', timeout = '1s' }" };
+        let check = if options.contains("check") {
+            ""
+        } else {
+            "check = { interval = '100ms', timeout = '1s' }"
+        };
         let service = format!(
             "[[service]]\nname = 'port{port}'\nlisten = ['0.0.0.0:{port}']\nforward = '{mode}'\n{check}\n{options}\nbackend = [{backends}]\n"
         );
@@ -135,7 +176,10 @@ impl Service<'_> {
     }
 
     fn tell(&self, command: &str, backend: u8) -> Outcome {
-        self.node.command().args([command, &format!("port{}/web{backend}", self.port)]).succeed()?;
+        self.node
+            .command()
+            .args([command, &format!("port{}/web{backend}", self.port)])
+            .succeed()?;
         Ok(())
     }
 
@@ -146,7 +190,9 @@ impl Service<'_> {
     fn await_metric_within(&self, limit: Duration, family: &str, value: u16) -> Outcome {
         let label = format!("service=\"port{}\"", self.port);
         let is_reached = || sum(self.node, family, &[&label]).is_ok_and(|sum| sum as u16 == value);
-        Ok(self.lab.wait_for(&format!("{family} to be {value}"), limit, is_reached)?)
+        Ok(self
+            .lab
+            .wait_for(&format!("{family} to be {value}"), limit, is_reached)?)
     }
 
     /// A new connection that has got an answer to `byte`, and the number of its backend.
@@ -161,14 +207,23 @@ impl Service<'_> {
 
     /// Waits until this many new connections in a row reach this backend.
     fn await_backend(&self, backend: u8, count: usize) -> Outcome {
-        let is_reached = |_| self.connect(b'.').is_ok_and(|(_, reached)| reached == backend);
+        let is_reached = |_| {
+            self.connect(b'.')
+                .is_ok_and(|(_, reached)| reached == backend)
+        };
         Ok(self
             .lab
-            .wait_for(&format!("clients to reach web{backend}"), PATIENCE, || (0..count).all(is_reached))?)
+            .wait_for(&format!("clients to reach web{backend}"), PATIENCE, || {
+                (0..count).all(is_reached)
+            })?)
     }
 
     fn sender(&self, address: Ipv4Addr, port: u16) -> Result<UdpSocket, Box<dyn Error>> {
-        let socket = self.lab.machine("client")?.namespace().within(|| UdpSocket::bind((address, port)))?;
+        let socket = self
+            .lab
+            .machine("client")?
+            .namespace()
+            .within(|| UdpSocket::bind((address, port)))?;
         socket.connect((VIP, self.port))?;
         socket.set_read_timeout(Some(REPEAT))?;
         Ok(socket)
@@ -183,13 +238,17 @@ impl Service<'_> {
 
     fn await_answer(&self, socket: &UdpSocket, backend: u8) -> Outcome {
         let is_answered = || exchange(socket).is_ok_and(|answer| answer == backend);
-        Ok(self.lab.wait_for(&format!("an answer of web{backend}"), PATIENCE, is_answered)?)
+        Ok(self
+            .lab
+            .wait_for(&format!("an answer of web{backend}"), PATIENCE, is_answered)?)
     }
 }
 
 fn ask(mut stream: &TcpStream, byte: u8) -> io::Result<u8> {
     let mut answer = [0];
-    stream.write_all(&[byte]).and_then(|()| stream.read_exact(&mut answer))?;
+    stream
+        .write_all(&[byte])
+        .and_then(|()| stream.read_exact(&mut answer))?;
     Ok(answer[0])
 }
 
@@ -215,8 +274,18 @@ fn no_backend(service: &Service<'_>) -> Outcome {
     service.lab.wait_for("the check to fail", PATIENCE, || {
         scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
     })?;
-    let error = service.connect(b'.').err().ok_or("the client is served")?.downcast::<io::Error>()?;
-    assert!(!matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock), "{error}");
+    let error = service
+        .connect(b'.')
+        .err()
+        .ok_or("the client is served")?
+        .downcast::<io::Error>()?;
+    assert!(
+        !matches!(
+            error.kind(),
+            io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
+        ),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -243,16 +312,25 @@ fn half_closed(service: &Service<'_>) -> Outcome {
     let (silent, _) = service.connect(b'!')?;
     silent.shutdown(Shutdown::Write)?;
     service.await_metric("chinthe_service_connections_active", 1)?;
-    // The end takes two comparisons of the kernel's entries. They are up to 20 s apart if the machine has many entries.
-    service.await_metric_within(Duration::from_secs(40) + PATIENCE, "chinthe_service_connections_active", 0)
+    // The end takes two comparisons of the kernel's entries. They are up to 20 s apart if the
+    // machine has many entries.
+    service.await_metric_within(
+        Duration::from_secs(40) + PATIENCE,
+        "chinthe_service_connections_active",
+        0,
+    )
 }
 
 fn counted_sessions(service: &Service<'_>) -> Outcome {
     service.start_backend(1)?;
     service.configure(&format!("{UDP}\ntimeout = {{ client = '2s' }}"), &[1])?;
     let _first = service.session(1)?;
-    let senders = (0..4).map(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0)).collect::<Result<Vec<_>, _>>()?;
-    senders.iter().try_for_each(|sender| sender.send(b"?").map(drop))?;
+    let senders = (0..4)
+        .map(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0))
+        .collect::<Result<Vec<_>, _>>()?;
+    senders
+        .iter()
+        .try_for_each(|sender| sender.send(b"?").map(drop))?;
     service.await_metric("chinthe_service_connections_total", 5)?;
     service.await_metric("chinthe_service_connections_active", 0)
 }
@@ -274,10 +352,12 @@ fn moved_sessions(service: &Service<'_>) -> Outcome {
     let session = service.session(1)?;
     service.configure(UDP, &[1, 2])?;
     service.tell("drain", 1)?;
-    service.lab.wait_for("new sessions to reach web2", PATIENCE, || {
-        let reaches = |sender: UdpSocket| exchange(&sender).is_ok_and(|backend| backend == 2);
-        (0..4).all(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0).is_ok_and(reaches))
-    })?;
+    service
+        .lab
+        .wait_for("new sessions to reach web2", PATIENCE, || {
+            let reaches = |sender: UdpSocket| exchange(&sender).is_ok_and(|backend| backend == 2);
+            (0..4).all(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0).is_ok_and(reaches))
+        })?;
     session.set_read_timeout(Some(PATIENCE))?;
     assert_eq!(exchange(&session)?, 1);
     service.tell("maint", 1)?;
@@ -296,9 +376,14 @@ fn late_answer(service: &Service<'_>) -> Outcome {
     service.configure(&options, &[1])?;
     let mut asked = None;
     service.lab.wait_for("a question for web1", PATIENCE, || {
-        let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else { return false };
-        asked =
-            client.send(b"?").and_then(|_| server.recv_from(&mut [0])).ok().map(|(_, from)| (client, from));
+        let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else {
+            return false;
+        };
+        asked = client
+            .send(b"?")
+            .and_then(|_| server.recv_from(&mut [0]))
+            .ok()
+            .map(|(_, from)| (client, from));
         asked.is_some()
     })?;
     let (client, session) = asked.ok_or("no question")?;
@@ -315,8 +400,9 @@ fn late_answer(service: &Service<'_>) -> Outcome {
 }
 
 fn replaced_backend(service: &Service<'_>) -> Outcome {
-    let options =
-        format!("{UDP}\ncheck = {{ type = 'exec', command = ['/bin/sleep', '0.7'], timeout = '5s' }}");
+    let options = format!(
+        "{UDP}\ncheck = {{ type = 'exec', command = ['/bin/sleep', '0.7'], timeout = '5s' }}"
+    );
     service.start_backend(1).and(service.start_backend(2))?;
     service.configure(&options, &[1])?;
     service.session(1)?;

@@ -56,18 +56,30 @@ fn every_fault_of_three_nodes_leaves_10000_connections_open(sandbox: Sandbox) ->
 /// Two of each kind, over IPv4 and IPv6.
 const CONNECTIONS: usize = 20;
 
-/// The longest stall of one of these connections. TCP repeats a lost packet after 0.2 s, and again after 0.4 s more.
+/// The longest stall of one of these connections. TCP repeats a lost packet after 0.2 s, and again
+/// after 0.4 s more.
 const LONGEST_STALL: Duration = Duration::from_secs(2);
 
 fn start(sandbox: Sandbox, nodes: usize) -> Result<Scene, Box<dyn std::error::Error>> {
-    Ok(Scene::of(scene::post(sandbox).nodes(nodes).config(ConfigSource::Kernel))?)
+    Ok(Scene::of(
+        scene::post(sandbox)
+            .nodes(nodes)
+            .config(ConfigSource::Kernel),
+    )?)
 }
 
 /// Waits until a node would continue this many connections.
 fn await_copies(lab: &Lab, node: &str, count: usize) -> Outcome {
     let node = lab.node(node)?;
-    let copies = || node.metric("chinthe_forwarding_copies").ok().flatten().unwrap_or_default();
-    Ok(lab.wait_for("the connections to be copied", PATIENCE, || copies() >= count as f64)?)
+    let copies = || {
+        node.metric("chinthe_forwarding_copies")
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+    };
+    Ok(lab.wait_for("the connections to be copied", PATIENCE, || {
+        copies() >= count as f64
+    })?)
 }
 
 fn assert_all_survive(sessions: Sessions) {
@@ -100,7 +112,8 @@ fn lose_datagrams(lab: &Lab) -> Outcome {
     Ok(())
 }
 
-/// The rules of Docker with one published port, and those of a gateway. `DOCKER-USER` has the rule that the operating guide asks for.
+/// The rules of Docker with one published port, and those of a gateway. `DOCKER-USER` has the rule
+/// that the operating guide asks for.
 const DOCKER_AND_MASQUERADING: &str = r#"
 table ip nat {
     chain DOCKER { iifname "docker0" return; tcp dport 8080 dnat to 172.17.0.2:80; }
@@ -125,24 +138,41 @@ table inet gateway {
 /// Adds these rules after those of chinthe, and the loss of datagrams.
 fn share_hosts(lab: &Lab) -> Outcome {
     for node in lab.nodes() {
-        if !node.machine().command("nft").args(["list", "tables"]).succeed()?.contains("gateway") {
-            node.machine().command("nft").arg(DOCKER_AND_MASQUERADING).succeed()?;
+        if !node
+            .machine()
+            .command("nft")
+            .args(["list", "tables"])
+            .succeed()?
+            .contains("gateway")
+        {
+            node.machine()
+                .command("nft")
+                .arg(DOCKER_AND_MASQUERADING)
+                .succeed()?;
         }
     }
     lose_datagrams(lab)
 }
 
-/// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained backend and a dying one. The hosts
-/// have Docker's rules and masquerading. In between, their firewalls are reloaded and their entries of connections are flushed.
+/// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained
+/// backend and a dying one. The hosts have Docker's rules and masquerading. In between, their
+/// firewalls are reloaded and their entries of connections are flushed.
 fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     type Action = fn(&Node) -> Result<(), LabError>;
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let lab = scene::post(sandbox).nodes(nodes).config(ConfigSource::Kernel).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .nodes(nodes)
+        .config(ConfigSource::Kernel)
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         let text = fs::read_to_string(node.config())?;
-        fs::write(node.config(), text.replace("[[vip]]\n", "[[vip]]\npreempt_damping = false\n"))?;
+        fs::write(
+            node.config(),
+            text.replace("[[vip]]\n", "[[vip]]\npreempt_damping = false\n"),
+        )?;
         node.start()?;
     }
     let scene = Scene::watch(lab)?;
@@ -166,21 +196,31 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         }
         // The failed node misses these connections.
         all.push(SessionProcess::start(lab, 20)?);
-        all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+        all.iter_mut()
+            .try_for_each(SessionProcess::await_progress)?;
         scene.moves_to("ha1", |_| repair(ha1))?;
         share_hosts(lab)?;
-        all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+        all.iter_mut()
+            .try_for_each(SessionProcess::await_progress)?;
     }
     for node in lab.nodes() {
-        node.machine().command("nft").arg("flush ruleset").succeed()?;
+        node.machine()
+            .command("nft")
+            .arg("flush ruleset")
+            .succeed()?;
         host::load_firewall(node)?;
     }
     share_hosts(lab)?;
-    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+    all.iter_mut()
+        .try_for_each(SessionProcess::await_progress)?;
     for node in lab.nodes() {
-        node.machine().command("conntrack").arg("--flush").succeed()?;
+        node.machine()
+            .command("conntrack")
+            .arg("--flush")
+            .succeed()?;
     }
-    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+    all.iter_mut()
+        .try_for_each(SessionProcess::await_progress)?;
     assert!(ha1.metric("chinthe_forwarding_delay_seconds")? > Some(0.0));
     // The other node is replaced, too.
     ha2.power_off()?;
@@ -188,13 +228,20 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     share_hosts(lab)?;
     scene.await_home()?;
     scene.moves_to("ha2", |_| ha1.power_off())?;
-    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
-    all.into_iter().try_for_each(SessionProcess::assert_all_survive)
+    all.iter_mut()
+        .try_for_each(SessionProcess::await_progress)?;
+    all.into_iter()
+        .try_for_each(SessionProcess::assert_all_survive)
 }
 
 /// The number of connections in a node's kernel whose description has this text.
 fn count_entries(node: &Node, text: &str) -> usize {
-    let list = node.machine().command("conntrack").arg("--dump").succeed().expect("conntrack works");
+    let list = node
+        .machine()
+        .command("conntrack")
+        .arg("--dump")
+        .succeed()
+        .expect("conntrack works");
     list.lines().filter(|line| line.contains(text)).count()
 }
 
@@ -208,16 +255,23 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
     let ha2 = scene.node("ha2")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     let copies = || count_entries(ha2, &format!("dst={VIP} sport=9000"));
-    scene.lab.wait_for("the IPv4 connections to be copied", PATIENCE, || copies() == CONNECTIONS / 2)?;
+    scene
+        .lab
+        .wait_for("the IPv4 connections to be copied", PATIENCE, || {
+            copies() == CONNECTIONS / 2
+        })?;
     ha2.terminate()?;
     ha2.wait_exit(PATIENCE)?;
     assert_eq!(copies(), 0);
-    let rules = "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
+    let rules =
+        "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
     ha2.machine().command("nft").arg(rules).succeed()?;
     ha2.start()?;
     scene
         .lab
-        .wait_for("the log to name the chain", PATIENCE, || ha2.log_text().contains("docker forward"))?;
+        .wait_for("the log to name the chain", PATIENCE, || {
+            ha2.log_text().contains("docker forward")
+        })?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -226,9 +280,19 @@ fn busy_connections_use_a_flowtable_and_continue_on_another_node(sandbox: Sandbo
     let mut scene = start(sandbox, 2)?;
     scene.client.finish();
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
-    let doctor = ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).succeed()?;
+    let doctor = ha1
+        .command()
+        .args(["doctor", "--node", "ha1", "--config"])
+        .arg(ha1.config())
+        .succeed()?;
     let trial = "table inet trial { flowtable trial { hook ingress priority 0; }; }";
-    if !ha1.machine().command("nft").args(["--check", trial]).exit_with(&[0, 1])?.is_empty() {
+    if !ha1
+        .machine()
+        .command("nft")
+        .args(["--check", trial])
+        .exit_with(&[0, 1])?
+        .is_empty()
+    {
         assert!(doctor.contains("the kernel lacks flowtables"), "{doctor}");
         println!("skipped: this kernel has no flowtables");
         return Ok(());
@@ -239,23 +303,38 @@ fn busy_connections_use_a_flowtable_and_continue_on_another_node(sandbox: Sandbo
     }
     let mut sessions = SessionProcess::start(lab, 30)?;
     for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
-        lab.wait_for("connections in the flowtable", PATIENCE, || count_entries(holder, "OFFLOAD") > 2)?;
+        lab.wait_for("connections in the flowtable", PATIENCE, || {
+            count_entries(holder, "OFFLOAD") > 2
+        })?;
         holder.command().args(["move", "vi_1", next]).succeed()?;
-        lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some(next))?;
+        lab.wait_for("the move", PATIENCE, || {
+            scene.arp_monitor.holder().as_deref() == Some(next)
+        })?;
         sessions.await_progress()?;
-        let routes = holder.machine().command("ip").args(["-6", "route", "show", "dev", "lo"]).succeed()?;
-        assert!(!routes.contains("fd56::69"), "the old holder could not reach the VIP: {routes}");
+        let routes = holder
+            .machine()
+            .command("ip")
+            .args(["-6", "route", "show", "dev", "lo"])
+            .succeed()?;
+        assert!(
+            !routes.contains("fd56::69"),
+            "the old holder could not reach the VIP: {routes}"
+        );
     }
     // This replaces the rules.
     ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     sessions.await_progress()?;
     ha1.power_off()?;
-    lab.wait_for("the takeover", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
+    lab.wait_for("the takeover", PATIENCE, || {
+        scene.arp_monitor.holder().as_deref() == Some("ha2")
+    })?;
     sessions.await_progress()?;
     sessions.assert_all_survive()
 }
 
-fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(sandbox: Sandbox) -> Outcome {
+fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = start(sandbox, 3)?;
     lose_datagrams(&scene.lab)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
@@ -276,7 +355,10 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
     let drained = Instant::now();
     lab.wait_for("web2 to get all connections", PATIENCE, || {
         let tally = scene.client.tally(drained);
-        tally.answers.get("web2").is_some_and(|answers| answers * 2 > tally.answered() + 20)
+        tally
+            .answers
+            .get("web2")
+            .is_some_and(|answers| answers * 2 > tally.answered() + 20)
     })?;
     lab.web("web1")?.stop()?;
     // A packet from the backend's port that belongs to no known connection.
@@ -284,9 +366,15 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80)).into())?;
-        socket.connect_timeout(&SocketAddr::from((VIP, 20_000)).into(), Duration::from_millis(300))
+        socket.connect_timeout(
+            &SocketAddr::from((VIP, 20_000)).into(),
+            Duration::from_millis(300),
+        )
     });
-    assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
+    assert_eq!(
+        result.map_err(|error| error.kind()),
+        Err(io::ErrorKind::TimedOut)
+    );
     Ok(())
 }
 
@@ -295,16 +383,26 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     // The other node may have served the first requests.
     scene.client.finish();
     scene.client = scene.lab.client(scene::requests_to(TARGET))?;
-    scene.lab.wait_for("some answers", PATIENCE, || scene.client.total().answered() > 100)?;
+    scene.lab.wait_for("some answers", PATIENCE, || {
+        scene.client.total().answered() > 100
+    })?;
     scene.client.finish();
     let tally = scene.client.total();
     let (one, two) = (tally.answers["web1"], tally.answers["web2"]);
     assert!(one.abs_diff(two) <= 1, "{tally:?}");
     let ha1 = scene.node("ha1")?;
-    let counted = || sum(ha1, "chinthe_service_connections_total", &["service=\"myweb\""]);
-    scene.lab.wait_for("the connections to be counted", PATIENCE, || {
-        counted().is_ok_and(|counted| counted >= (one + two) as f64)
-    })?;
+    let counted = || {
+        sum(
+            ha1,
+            "chinthe_service_connections_total",
+            &["service=\"myweb\""],
+        )
+    };
+    scene
+        .lab
+        .wait_for("the connections to be counted", PATIENCE, || {
+            counted().is_ok_and(|counted| counted >= (one + two) as f64)
+        })?;
     Ok(())
 }
 
@@ -313,36 +411,65 @@ fn is_up(node: &Node, web: &str) -> bool {
     sum(node, "chinthe_backend_up", &labels).is_ok_and(|up| up > 0.5)
 }
 
-fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(sandbox: Sandbox) -> Outcome {
+fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = start(sandbox, 2)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     let ha1 = scene.node("ha1")?;
     let has_web1 = || {
-        let rules = nft(ha1.machine(), &["list", "chain", "inet", "chinthe", "to_backend"]).ok()?;
+        let rules = nft(
+            ha1.machine(),
+            &["list", "chain", "inet", "chinthe", "to_backend"],
+        )
+        .ok()?;
         Some(rules.replace(',', " ").contains(": 192.168.56.11 . 80 "))
     };
-    scene.lab.wait_for("rules with web1", PATIENCE, || has_web1() == Some(true))?;
+    scene
+        .lab
+        .wait_for("rules with web1", PATIENCE, || has_web1() == Some(true))?;
     scene.lab.web("web1")?.stop()?;
-    scene.lab.wait_for("web1 to be down", PATIENCE, || !is_up(ha1, "web1"))?;
+    scene
+        .lab
+        .wait_for("web1 to be down", PATIENCE, || !is_up(ha1, "web1"))?;
     // The forwarder changes the rules a moment later.
-    scene.lab.wait_for("rules without web1", PATIENCE, || has_web1() == Some(false))?;
+    scene
+        .lab
+        .wait_for("rules without web1", PATIENCE, || has_web1() == Some(false))?;
     let down = Instant::now();
-    scene.lab.wait_for("the other one to answer", PATIENCE, || {
-        scene.client.tally(down).answers.get("web2").is_some_and(|answers| *answers > 50)
-    })?;
-    let late = scene.client.exchanges(down).into_iter().filter(|exchange| exchange.started > down);
+    scene
+        .lab
+        .wait_for("the other one to answer", PATIENCE, || {
+            scene
+                .client
+                .tally(down)
+                .answers
+                .get("web2")
+                .is_some_and(|answers| *answers > 50)
+        })?;
+    let late = scene
+        .client
+        .exchanges(down)
+        .into_iter()
+        .filter(|exchange| exchange.started > down);
     let failed: Vec<_> = late.filter(|exchange| exchange.outcome.is_err()).collect();
     assert!(failed.is_empty(), "{failed:?}");
     scene.lab.web("web1")?.start()?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || is_up(ha1, "web1"))?;
+    scene
+        .lab
+        .wait_for("web1 to be up", PATIENCE, || is_up(ha1, "web1"))?;
     let up = Instant::now();
-    scene.lab.wait_for("web1 to answer", PATIENCE, || scene.client.tally(up).answers.contains_key("web1"))?;
+    scene.lab.wait_for("web1 to answer", PATIENCE, || {
+        scene.client.tally(up).answers.contains_key("web1")
+    })?;
     // Drained backends keep their connections.
     ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     let drained = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(drained))?;
+        .wait_for("all connections to continue", PATIENCE, || {
+            sessions.have_progressed_since(drained)
+        })?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -351,21 +478,33 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let ha1 = scene.node("ha1")?;
     let doctor = |status| {
-        ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).exit_with(&[status])
+        ha1.command()
+            .args(["doctor", "--node", "ha1", "--config"])
+            .arg(ha1.config())
+            .exit_with(&[status])
     };
     let text = doctor(0)?;
     assert!(text.contains("the kernel forwards packets"), "{text}");
     scene.moves_to("ha2", |lab| {
         let setting = "/proc/sys/net/ipv4/conf/eth1/forwarding";
-        let set = lab.machine("ha1")?.namespace().within(|| fs::write(setting, "0"));
+        let set = lab
+            .machine("ha1")?
+            .namespace()
+            .within(|| fs::write(setting, "0"));
         set.expect("the setting can be changed");
         Ok(())
     })?;
-    let status = || scene.node("ha2")?.command().arg("status").exit_with(WELL_OR_DEGRADED);
+    let status = || {
+        scene
+            .node("ha2")?
+            .command()
+            .arg("status")
+            .exit_with(WELL_OR_DEGRADED)
+    };
     let what = "`net.ipv4.conf.eth1.forwarding` is 0";
-    scene
-        .lab
-        .wait_for("the status to say why", PATIENCE, || status().is_ok_and(|status| status.contains(what)))?;
+    scene.lab.wait_for("the status to say why", PATIENCE, || {
+        status().is_ok_and(|status| status.contains(what))
+    })?;
     let text = doctor(1)?;
     assert!(text.contains(what), "{text}");
     Ok(())
@@ -374,46 +513,75 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
 fn a_rule_that_translates_first_and_a_backend_on_a_node_are_named(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 1)?;
     let ha1 = scene.node("ha1")?;
-    let first = "table ip first { chain post { type nat hook postrouting priority -199; masquerade; }; }";
+    let first =
+        "table ip first { chain post { type nat hook postrouting priority -199; masquerade; }; }";
     ha1.machine().command("nft").arg(first).succeed()?;
-    await_problem(&scene.lab, "ha1", "forwarding_overridden", &["192.168.56.69:80"])?;
-    change(ha1, &(file(ha1)? + "[[service.backend]]\nname = 'own'\naddress = 'localhost:9000'\n"))?;
+    await_problem(
+        &scene.lab,
+        "ha1",
+        "forwarding_overridden",
+        &["192.168.56.69:80"],
+    )?;
+    change(
+        ha1,
+        &(file(ha1)? + "[[service.backend]]\nname = 'own'\naddress = 'localhost:9000'\n"),
+    )?;
     await_problem(&scene.lab, "ha1", "backend_on_node", &["`sessions/own`"])
 }
 
-fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(sandbox: Sandbox) -> Outcome {
+fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
+    sandbox: Sandbox,
+) -> Outcome {
     let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Proxied))?;
     scene.client.finish();
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     // Without a firewall the kernel tracks no connections, until the forwarder adds its rules.
-    ha1.machine().command("nft").arg("delete table inet firewall").succeed()?;
+    ha1.machine()
+        .command("nft")
+        .arg("delete table inet firewall")
+        .succeed()?;
     let (sessions, proxied) = (lab.sessions(CONNECTIONS)?, file(ha1)?);
     let service = "[[service]]\nname = 'kernel'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
     for (config, has_rules) in [(format!("{proxied}{service}"), true), (proxied, false)] {
         fs::write(ha1.config(), config)?;
         ha1.command().arg("reload").succeed()?;
-        let tables = || ha1.machine().command("nft").args(["list", "tables"]).succeed().unwrap_or_default();
+        let tables = || {
+            ha1.machine()
+                .command("nft")
+                .args(["list", "tables"])
+                .succeed()
+                .unwrap_or_default()
+        };
         let have_changed = || {
-            ["inet chinthe\n", "inet chinthe_spare"].iter().any(|table| tables().contains(table)) == has_rules
+            ["inet chinthe\n", "inet chinthe_spare"]
+                .iter()
+                .any(|table| tables().contains(table))
+                == has_rules
         };
         lab.wait_for("the rules to change", PATIENCE, have_changed)?;
         let changed = Instant::now() + Duration::from_millis(200);
-        lab.wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(changed))?;
+        lab.wait_for("all connections to continue", PATIENCE, || {
+            sessions.have_progressed_since(changed)
+        })?;
     }
     assert_all_survive(sessions);
     Ok(())
 }
 
-/// Three machines use the same ports one after the other. The last one reaches a holder that has not seen the others.
+/// Three machines use the same ports one after the other. The last one reaches a holder that has
+/// not seen the others.
 fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'closing'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene =
+        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
     let (web1, client) = (scene.lab.machine("web1")?, scene.lab.machine("client")?);
     // A reset does not end TIME_WAIT then.
     host::set(web1, "ipv4/tcp_rfc1337", "1")?;
-    let listener = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    let listener = web1
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
     thread::spawn(move || listener.incoming().for_each(drop));
     for host in [151, 152, 153] {
         let address = Ipv4Addr::new(192, 168, 56, host);
@@ -422,11 +590,17 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
             scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
         }
         for port in 20_000..20_020 {
-            let socket = client.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+            let socket = client
+                .namespace()
+                .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
             socket.bind(&SocketAddr::from((address, port)).into())?;
             socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
             socket.set_read_timeout(Some(PATIENCE))?;
-            assert_eq!(TcpStream::from(socket).read(&mut [0])?, 0, "the backend closes first");
+            assert_eq!(
+                TcpStream::from(socket).read(&mut [0])?,
+                0,
+                "the backend closes first"
+            );
         }
     }
     Ok(())
@@ -436,9 +610,12 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
 fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene =
+        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
     let web1 = scene.lab.machine("web1")?;
-    let listener = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    let listener = web1
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             thread::spawn(move || io::copy(&mut &stream, &mut &stream));
@@ -458,14 +635,24 @@ fn flush_unnoticed(lab: &Lab, node: &Node) -> Result<Pid, Box<dyn std::error::Er
     let forwarder = node.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     let state = || fs::read_to_string(format!("/proc/{forwarder}/stat")).unwrap_or_default();
-    lab.wait_for("the forwarder to stop", PATIENCE, || state().contains(") T "))?;
-    node.machine().command("conntrack").arg("--flush").succeed()?;
+    lab.wait_for("the forwarder to stop", PATIENCE, || {
+        state().contains(") T ")
+    })?;
+    node.machine()
+        .command("conntrack")
+        .arg("--flush")
+        .succeed()?;
     Ok(forwarder)
 }
 
 /// Connects to the service of [`start_with_echo`].
-fn connect_from(machine: &Machine, source: SocketAddr) -> Result<TcpStream, Box<dyn std::error::Error>> {
-    let socket = machine.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+fn connect_from(
+    machine: &Machine,
+    source: SocketAddr,
+) -> Result<TcpStream, Box<dyn std::error::Error>> {
+    let socket = machine
+        .namespace()
+        .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     socket.bind(&source.into())?;
     socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
     let stream = TcpStream::from(socket);
@@ -478,7 +665,10 @@ fn a_client_can_end_its_direction_while_its_entry_is_missing(sandbox: Sandbox) -
         return Ok(());
     }
     let scene = start_with_echo(sandbox)?;
-    let mut stream = connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    let mut stream = connect_from(
+        scene.lab.machine("client")?,
+        (Ipv4Addr::UNSPECIFIED, 0).into(),
+    )?;
     await_copies(&scene.lab, "ha2", 1)?;
     let ha1 = scene.node("ha1")?;
     // The firewall would drop the FIN.
@@ -486,23 +676,33 @@ fn a_client_can_end_its_direction_while_its_entry_is_missing(sandbox: Sandbox) -
     let forwarder = flush_unnoticed(&scene.lab, ha1)?;
     stream.shutdown(Shutdown::Write)?;
     // The FIN arrives before this connection's first packet.
-    connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    connect_from(
+        scene.lab.machine("client")?,
+        (Ipv4Addr::UNSPECIFIED, 0).into(),
+    )?;
     kill_process(forwarder, Signal::CONT)?;
     assert_eq!(stream.read(&mut [0])?, 0);
     Ok(())
 }
 
-/// The holder connects as a path check does. The backend answers with an ACK of the open connection, and the holder's kernel with a reset.
+/// The holder connects as a path check does. The backend answers with an ACK of the open
+/// connection, and the holder's kernel with a reset.
 fn the_holders_own_resets_do_not_reach_a_connection_without_an_entry(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
     let scene = start_with_echo(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let stream = connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 20_000).into())?;
+    let stream = connect_from(
+        scene.lab.machine("client")?,
+        (Ipv4Addr::UNSPECIFIED, 20_000).into(),
+    )?;
     await_copies(&scene.lab, "ha2", 1)?;
     let forwarder = flush_unnoticed(&scene.lab, ha1)?;
-    let check = ha1.machine().namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+    let check = ha1
+        .machine()
+        .namespace()
+        .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     check.bind(&SocketAddr::from((VIP, 20_000)).into())?;
     let backend = SocketAddr::from(([192, 168, 56, 11], 81));
     let _unanswered = check.connect_timeout(&backend.into(), Duration::from_millis(200));
@@ -511,13 +711,19 @@ fn the_holders_own_resets_do_not_reach_a_connection_without_an_entry(sandbox: Sa
     Ok(echo(&stream)?)
 }
 
-/// Both clients have the same port. The second one sends first, so the kernel gives it the source port of the other one.
+/// Both clients have the same port. The second one sends first, so the kernel gives it the source
+/// port of the other one.
 fn a_new_forwarder_prefers_the_copies_to_the_kernels_guesses(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
     let scene = start_with_echo(sandbox)?;
-    let connect = |name| connect_from(scene.lab.machine(name)?, (Ipv4Addr::UNSPECIFIED, 20_000).into());
+    let connect = |name| {
+        connect_from(
+            scene.lab.machine(name)?,
+            (Ipv4Addr::UNSPECIFIED, 20_000).into(),
+        )
+    };
     let (first, mut second) = (connect("client")?, connect("web2")?);
     await_copies(&scene.lab, "ha2", 2)?;
     let forwarder = flush_unnoticed(&scene.lab, scene.node("ha1")?)?;
@@ -533,13 +739,16 @@ fn a_new_forwarder_prefers_the_copies_to_the_kernels_guesses(sandbox: Sandbox) -
             .succeed()
             .ok()
     };
-    scene.lab.wait_for("a wrong entry", PATIENCE, || list().is_some_and(|list| list.contains("ASSURED")))?;
+    scene.lab.wait_for("a wrong entry", PATIENCE, || {
+        list().is_some_and(|list| list.contains("ASSURED"))
+    })?;
     kill_process(forwarder, Signal::KILL)?;
     echo(&second)?;
     Ok(echo(&first)?)
 }
 
-/// Until the entries are back, the kernel does not know which source ports the backends' connections have.
+/// Until the entries are back, the kernel does not know which source ports the backends'
+/// connections have.
 fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
@@ -547,13 +756,26 @@ fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox
     let scene = start(sandbox, 2)?;
     let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(CONNECTIONS)?);
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    let forwarder = *ha1
+        .processes("forwarder")
+        .first()
+        .ok_or("it has a forwarder")?;
     kill_process(forwarder, Signal::STOP)?;
-    ha1.machine().command("nft").arg("flush ruleset").succeed()?;
-    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    ha1.machine()
+        .command("nft")
+        .arg("flush ruleset")
+        .succeed()?;
+    ha1.machine()
+        .command("conntrack")
+        .arg("--flush")
+        .succeed()?;
     // The kernel guesses a backend for the next packet of each connection.
     scene.lab.wait_for("new entries", PATIENCE, || {
-        let entries = ha1.machine().command("conntrack").args(["--dump", "--proto", "tcp"]).succeed();
+        let entries = ha1
+            .machine()
+            .command("conntrack")
+            .args(["--dump", "--proto", "tcp"])
+            .succeed();
         entries.is_ok_and(|entries| entries.lines().count() >= CONNECTIONS / 2)
     })?;
     kill_process(forwarder, Signal::CONT)?;
@@ -569,19 +791,23 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
     }
     let scene = start_with_echo(sandbox)?;
     let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
-    let open =
-        |host: u8, ports: Range<u16>, connect: Connect| -> Result<Vec<_>, Box<dyn std::error::Error>> {
-            let address = Ipv4Addr::new(192, 168, 56, host);
-            client.add_address(address, 24)?;
-            let from_port = |port| {
-                let socket = client.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
-                socket.bind(&SocketAddr::from((address, port)).into())?;
-                socket.set_read_timeout(Some(PATIENCE))?;
-                connect(&socket, &SocketAddr::from((VIP, 81)).into())?;
-                Ok(TcpStream::from(socket))
-            };
-            ports.map(from_port).collect()
+    let open = |host: u8,
+                ports: Range<u16>,
+                connect: Connect|
+     -> Result<Vec<_>, Box<dyn std::error::Error>> {
+        let address = Ipv4Addr::new(192, 168, 56, host);
+        client.add_address(address, 24)?;
+        let from_port = |port| {
+            let socket = client
+                .namespace()
+                .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+            socket.bind(&SocketAddr::from((address, port)).into())?;
+            socket.set_read_timeout(Some(PATIENCE))?;
+            connect(&socket, &SocketAddr::from((VIP, 81)).into())?;
+            Ok(TcpStream::from(socket))
         };
+        ports.map(from_port).collect()
+    };
     let waits: Connect = |socket, vip| socket.connect_timeout(vip, PATIENCE);
     let gives_up: Connect = |socket, vip| {
         socket.set_nonblocking(true)?;
@@ -589,10 +815,15 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
         socket.shutdown(Shutdown::Both).or(Ok(()))
     };
     // The connections of the second client get other source ports.
-    let (first, second) = (open(151, 20_000..20_030, waits)?, open(152, 20_000..20_010, waits)?);
+    let (first, second) = (
+        open(151, 20_000..20_030, waits)?,
+        open(152, 20_000..20_010, waits)?,
+    );
     await_copies(lab, "ha2", first.len() + second.len())?;
     let forwarder = flush_unnoticed(lab, ha1)?;
-    second.iter().try_for_each(|mut stream| stream.write_all(b"a"))?;
+    second
+        .iter()
+        .try_for_each(|mut stream| stream.write_all(b"a"))?;
     let third = open(153, 20_010..20_020, waits)?;
     open(154, 20_020..20_030, gives_up)?;
     kill_process(forwarder, Signal::CONT)?;
@@ -602,25 +833,43 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
     Ok(())
 }
 
-/// The kernel guesses the backend, as it does for a connection that was too young for a copy when its holder died.
+/// The kernel guesses the backend, as it does for a connection that was too young for a copy when
+/// its holder died.
 fn a_connection_that_no_node_knows_finds_its_only_backend(sandbox: Sandbox) -> Outcome {
     let scene = start_with_echo(sandbox)?;
-    let stream = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 81)))?;
+    let stream = scene
+        .lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((VIP, 81)))?;
     echo(&stream)?;
     scene.lab.nodes().iter().try_for_each(Node::power_off)?;
     scene.node("ha1")?.power_on()?;
     let since = Instant::now();
-    scene.lab.wait_for("new clients to be served", PATIENCE, || scene.client.answered_since(since))?;
+    scene
+        .lab
+        .wait_for("new clients to be served", PATIENCE, || {
+            scene.client.answered_since(since)
+        })?;
     Ok(echo(&stream)?)
 }
 
-/// The backup gets copies of its own connections, which must not replace the entries of its firewall.
+/// The backup gets copies of its own connections, which must not replace the entries of its
+/// firewall.
 fn a_client_on_a_backup_node_keeps_its_connections(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
-    let sessions = scene.lab.machine("ha2")?.namespace().within(|| Sessions::open(10))?;
+    let sessions = scene
+        .lab
+        .machine("ha2")?
+        .namespace()
+        .within(|| Sessions::open(10))?;
     await_copies(&scene.lab, "ha2", 10)?;
     let copied = Instant::now() + Duration::from_millis(200);
-    scene.lab.wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(copied))?;
+    scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, || {
+            sessions.have_progressed_since(copied)
+        })?;
     assert_all_survive(sessions);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The connections of other programs on a VIP without a service: they continue after a planned move or a pause, and none hangs.
+//! The connections of other programs on a VIP without a service: they continue after a planned move
+//! or a pause, and none hangs.
 
 use std::error::Error;
 use std::fs;
@@ -16,12 +17,14 @@ use crate::support::reload::{INSTALLED, install, tell};
 use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, has_vip, holder};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them).rewrites_packets(),
+    test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
+        .rewrites_packets(),
     test_fn!(they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies).rewrites_packets(),
     test_fn!(a_failed_check_resets_them_also_without_a_successor).rewrites_packets(),
     test_fn!(a_failed_check_with_a_weight_resets_them_unless_an_operator_has_moved_the_vip)
         .rewrites_packets(),
-    test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off).rewrites_packets(),
+    test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
+        .rewrites_packets(),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
 ];
 
@@ -45,8 +48,9 @@ struct Connection {
 impl Cluster {
     /// Returns when ha1 holds the VIP. `options` continue the table of the VIP.
     fn start(sandbox: Sandbox, nodes: usize, options: &str) -> Result<Self, Box<dyn Error>> {
-        let names: String =
-            (1..=nodes).map(|node| format!("nodes.ha{node} = '192.168.56.2{node}'\n")).collect();
+        let names: String = (1..=nodes)
+            .map(|node| format!("nodes.ha{node} = '192.168.56.2{node}'\n"))
+            .collect();
         let text = format!(
             "[cluster]\nname = 'local'\nsecret_file = '/etc/chinthe/secret'\nhang_timeout = '4s'\n\
              seeds = ['192.168.56.21', '192.168.56.22']\n{names}\
@@ -54,7 +58,10 @@ impl Cluster {
              priority = {{ ha1 = 110 }}\npreempt_damping = false\n{options}"
         );
         install(CHINTHE)?;
-        let builder = scene::post(sandbox).program(INSTALLED).nodes(nodes).config(ConfigSource::Text(text));
+        let builder = scene::post(sandbox)
+            .program(INSTALLED)
+            .nodes(nodes)
+            .config(ConfigSource::Text(text));
         let lab = builder.without_daemons().start()?;
         let mut listeners = Vec::new();
         for node in lab.nodes() {
@@ -76,24 +83,43 @@ impl Cluster {
     }
 
     fn await_holder(&self, name: &str) -> Outcome {
-        let is_reported = || self.lab.nodes().iter().all(|node| holder(node).as_deref() == Some(name));
-        Ok(self.lab.wait_for(&format!("{name} to hold the VIP"), PATIENCE, is_reported)?)
+        let is_reported = || {
+            self.lab
+                .nodes()
+                .iter()
+                .all(|node| holder(node).as_deref() == Some(name))
+        };
+        Ok(self
+            .lab
+            .wait_for(&format!("{name} to hold the VIP"), PATIENCE, is_reported)?)
     }
 
     /// Also waits until no other node drains.
     fn await_only(&self, name: &str) -> Outcome {
         self.await_holder(name)?;
-        let is_alone =
-            || self.lab.nodes().iter().all(|node| has_vip(node.machine()) == (node.name() == name));
-        Ok(self.lab.wait_for("the end of the draining", PATIENCE, is_alone)?)
+        let is_alone = || {
+            self.lab
+                .nodes()
+                .iter()
+                .all(|node| has_vip(node.machine()) == (node.name() == name))
+        };
+        Ok(self
+            .lab
+            .wait_for("the end of the draining", PATIENCE, is_alone)?)
     }
 
     /// Waits until the status of a node shows this number of draining connections.
     fn await_count(&self, name: &str, count: usize) -> Outcome {
         let node = self.lab.node(name)?;
-        let is_shown =
-            || node.status().is_ok_and(|status| status["vips"][0]["draining_connections"] == count);
-        Ok(self.lab.wait_for(&format!("{name} to count {count} connections"), PATIENCE, is_shown)?)
+        let is_shown = || {
+            node.status()
+                .is_ok_and(|status| status["vips"][0]["draining_connections"] == count)
+        };
+        Ok(self.lab.wait_for(
+            &format!("{name} to count {count} connections"),
+            PATIENCE,
+            is_shown,
+        )?)
     }
 
     fn move_to(&self, name: &str) -> Outcome {
@@ -101,22 +127,37 @@ impl Cluster {
         self.await_holder(name)
     }
 
-    /// Opens four connections from a machine: over both IP versions to both programs. The node with this number has to get them.
+    /// Opens four connections from a machine: over both IP versions to both programs. The node with
+    /// this number has to get them.
     fn connect(&self, from: &str, node: usize) -> Result<Vec<Connection>, Box<dyn Error>> {
-        let (from, [on_all, on_ipv4, on_ipv6]) = (self.lab.machine(from)?, &self.listeners[node - 1]);
+        let (from, [on_all, on_ipv4, on_ipv6]) =
+            (self.lab.machine(from)?, &self.listeners[node - 1]);
         let (ipv4, ipv6) = (IpAddr::from(VIP), IpAddr::from(TARGET_IPV6));
-        let targets = [(ipv4, on_all), (ipv6, on_all), (ipv4, on_ipv4), (ipv6, on_ipv6)];
-        targets.into_iter().map(|(vip, listener)| Connection::open(from, vip, listener)).collect()
+        let targets = [
+            (ipv4, on_all),
+            (ipv6, on_all),
+            (ipv4, on_ipv4),
+            (ipv6, on_ipv6),
+        ];
+        targets
+            .into_iter()
+            .map(|(vip, listener)| Connection::open(from, vip, listener))
+            .collect()
     }
 }
 
 impl Connection {
     fn open(from: &Machine, to: IpAddr, listener: &TcpListener) -> Result<Self, Box<dyn Error>> {
         let target = (to, listener.local_addr()?.port()).into();
-        let client = from.namespace().within(|| TcpStream::connect_timeout(&target, PATIENCE))?;
+        let client = from
+            .namespace()
+            .within(|| TcpStream::connect_timeout(&target, PATIENCE))?;
         client.set_read_timeout(Some(PATIENCE))?;
         // The server's end inherits the listener's timeout.
-        Ok(Self { client, server: listener.accept()?.0 })
+        Ok(Self {
+            client,
+            server: listener.accept()?.0,
+        })
     }
 
     fn send(&self) -> io::Result<()> {
@@ -157,13 +198,18 @@ fn assert_reset(connections: &[Connection]) {
     for mut client in connections.iter().map(|connection| &connection.client) {
         let result = client.read(&mut [0]).map_err(|error| error.kind());
         assert!(
-            matches!(result, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted)),
+            matches!(
+                result,
+                Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted)
+            ),
             "{client:?}: {result:?}"
         );
     }
 }
 
-fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(sandbox: Sandbox) -> Outcome {
+fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
+    sandbox: Sandbox,
+) -> Outcome {
     let cluster = Cluster::start(sandbox, 3, "")?;
     let ha2 = cluster.lab.node("ha2")?;
     let mut open = cluster.connect("client", 1)?;
@@ -199,7 +245,10 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
     cluster.await_only("ha2")?;
 
     let ha2 = cluster.lab.node("ha2")?;
-    fs::write(ha2.config(), fs::read_to_string(ha2.config())?.replace("'1s'", "'never'"))?;
+    fs::write(
+        ha2.config(),
+        fs::read_to_string(ha2.config())?.replace("'1s'", "'never'"),
+    )?;
     ha2.command().arg("reload").succeed()?;
     let open = cluster.connect("client", 2)?;
     cluster.move_to("ha1")?;
@@ -210,7 +259,8 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
 }
 
 fn a_failed_check_resets_them_also_without_a_successor(sandbox: Sandbox) -> Outcome {
-    let options = "track = [{ check = 'role' }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
+    let options =
+        "track = [{ check = 'role' }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
     let cluster = Cluster::start(sandbox, 2, options)?;
     for (number, name) in [(1, "ha1"), (2, "ha2")] {
         cluster.await_only(name)?;
@@ -218,15 +268,22 @@ fn a_failed_check_resets_them_also_without_a_successor(sandbox: Sandbox) -> Outc
         set_check(cluster.lab.node(name)?, 1)?;
         assert_reset(&open);
     }
-    let is_gone = || cluster.lab.nodes().iter().all(|node| !has_vip(node.machine()));
-    Ok(cluster.lab.wait_for("no node to have the VIP", PATIENCE, is_gone)?)
+    let is_gone = || {
+        cluster
+            .lab
+            .nodes()
+            .iter()
+            .all(|node| !has_vip(node.machine()))
+    };
+    Ok(cluster
+        .lab
+        .wait_for("no node to have the VIP", PATIENCE, is_gone)?)
 }
 
 fn a_failed_check_with_a_weight_resets_them_unless_an_operator_has_moved_the_vip(
     sandbox: Sandbox,
 ) -> Outcome {
-    let options =
-        "track = [{ check = 'role', weight = -20 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
+    let options = "track = [{ check = 'role', weight = -20 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
     let cluster = Cluster::start(sandbox, 2, options)?;
     let open = cluster.connect("client", 1)?;
     set_check(cluster.lab.node("ha1")?, 1)?;
@@ -240,10 +297,16 @@ fn a_failed_check_with_a_weight_resets_them_unless_an_operator_has_moved_the_vip
     Ok(())
 }
 
-fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(sandbox: Sandbox) -> Outcome {
+fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
+    sandbox: Sandbox,
+) -> Outcome {
     let cluster = Cluster::start(sandbox, 2, "")?;
     let (ha1, ha2) = (cluster.lab.node("ha1")?, cluster.lab.node("ha2")?);
-    let await_takeover = || cluster.lab.wait_for("the takeover", PATIENCE, || has_vip(ha2.machine()));
+    let await_takeover = || {
+        cluster
+            .lab
+            .wait_for("the takeover", PATIENCE, || has_vip(ha2.machine()))
+    };
     let open = cluster.connect("client", 1)?;
     for loses_carrier in [false, true] {
         let on_backup = cluster.connect("ha2", 1)?;
@@ -268,7 +331,8 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(sand
         open.iter().try_for_each(Connection::receive)?;
         cluster.await_only("ha1")?;
         assert_continue(&open);
-        // Without a carrier, ha1 has released the VIP. So it returns as a backup, and ha2 is the holder for a while.
+        // Without a carrier, ha1 has released the VIP. So it returns as a backup, and ha2 is the
+        // holder for a while.
         if !loses_carrier {
             assert_continue(&on_backup);
         }
@@ -277,7 +341,8 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(sand
     let on_backup = cluster.connect("ha2", 1)?;
     ha1.power_off()?;
     await_takeover()?;
-    open.iter().try_for_each(|connection| (&connection.client).write_all(b"?"))?;
+    open.iter()
+        .try_for_each(|connection| (&connection.client).write_all(b"?"))?;
     assert_reset(&open);
     assert_reset(&on_backup);
     Ok(())
@@ -300,7 +365,9 @@ fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> O
     assert_continue(&open);
     assert!(!ip(&format!("route get {other} from {VIP}"))?.contains("via"));
     assert!(ip(&format!("route get 198.51.100.7 from {VIP}"))?.contains(&format!("via {client} ")));
-    assert!(ip("route get 198.51.100.7")?.contains(&format!("via {other} dev eth1 src 192.168.56.21 ")));
+    assert!(
+        ip("route get 198.51.100.7")?.contains(&format!("via {other} dev eth1 src 192.168.56.21 "))
+    );
     drop(open);
     cluster.await_only("ha2")?;
     assert_eq!(ip("rule")?, rules);

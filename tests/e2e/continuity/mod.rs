@@ -1,4 +1,5 @@
-//! Open connections continue when a VIP moves or a node dies: draining, local programs, kernel forwarding and `active = "all"`.
+//! Open connections continue when a VIP moves or a node dies: draining, local programs, kernel
+//! forwarding and `active = "all"`.
 
 mod active_all;
 mod draining;

@@ -1,4 +1,5 @@
-//! Open connections of nginx and `PostgreSQL` on a VIP without a service, with chinthe and with keepalived. `tests/README.md` has the results.
+//! Open connections of nginx and `PostgreSQL` on a VIP without a service, with chinthe and with
+//! keepalived. `tests/README.md` has the results.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -19,9 +20,12 @@ use crate::support::reload::{INSTALLED, install, tell};
 use crate::support::scene::{self, CHINTHE, PATIENCE, VIP};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(connections_of_nginx_and_postgres_continue_beside_keepalived)
-    .heavy()
-    .within(Duration::from_secs(400))];
+pub(super) const TESTS: &[Test] =
+    &[
+        test_fn!(connections_of_nginx_and_postgres_continue_beside_keepalived)
+            .heavy()
+            .within(Duration::from_secs(400)),
+    ];
 
 const CONFIG: &str = "
 [cluster]
@@ -84,18 +88,27 @@ enum Kind {
 }
 
 /// The kinds of connections, each with their number.
-const CONNECTIONS: [(Kind, usize); 3] = [(Kind::Download, 50), (Kind::Requests, 50), (Kind::Queries, 100)];
+const CONNECTIONS: [(Kind, usize); 3] = [
+    (Kind::Download, 50),
+    (Kind::Requests, 50),
+    (Kind::Queries, 100),
+];
 
 impl Kind {
     fn connect(self) -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect((VIP, if let Self::Queries = self { 5432 } else { 80 }))?;
+        let mut stream =
+            TcpStream::connect((VIP, if let Self::Queries = self { 5432 } else { 80 }))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         match self {
             Self::Download => exchange(&mut stream, b"GET /large HTTP/1.0\r\n\r\n", b"\0")?,
             Self::Requests => self.advance(&mut stream)?,
             // The message StartupMessage of protocol 3.0.
             Self::Queries => {
-                exchange(&mut stream, b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0", READY_FOR_QUERY)?;
+                exchange(
+                    &mut stream,
+                    b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0",
+                    READY_FOR_QUERY,
+                )?;
             }
         }
         Ok(stream)
@@ -105,18 +118,24 @@ impl Kind {
     fn advance(self, stream: &mut TcpStream) -> io::Result<()> {
         match self {
             Self::Download => exchange(stream, b"", b"\0"),
-            Self::Requests => exchange(stream, b"GET /short HTTP/1.1\r\nHost: vip\r\n\r\n", b"the end"),
+            Self::Requests => exchange(
+                stream,
+                b"GET /short HTTP/1.1\r\nHost: vip\r\n\r\n",
+                b"the end",
+            ),
             Self::Queries => exchange(stream, b"Q\0\0\0\x0dSELECT 1\0", READY_FOR_QUERY),
         }
     }
 
-    /// Uses a connection until `is_over` is set, and twice more: a download may have old data in its buffer.
+    /// Uses a connection until `is_over` is set, and twice more: a download may have old data in
+    /// its buffer.
     fn keep_using(self, mut stream: TcpStream, is_over: &AtomicBool) -> io::Result<()> {
         while !is_over.load(Ordering::Relaxed) {
             self.advance(&mut stream)?;
             thread::park_timeout(REQUEST_INTERVAL);
         }
-        self.advance(&mut stream).and_then(|()| self.advance(&mut stream))
+        self.advance(&mut stream)
+            .and_then(|()| self.advance(&mut stream))
     }
 }
 
@@ -135,35 +154,73 @@ fn exchange(stream: &mut TcpStream, request: &[u8], end: &[u8]) -> io::Result<()
     Ok(())
 }
 
-/// Opens the connections, and causes an event. Prints what has become of them, and returns how many have not continued.
-fn count_lost(lab: &Lab, name: &str, event: impl FnOnce() -> Outcome) -> Result<usize, Box<dyn Error>> {
-    let kinds = CONNECTIONS.into_iter().flat_map(|(kind, count)| vec![kind; count]);
-    let connect = || kinds.map(|kind| Ok((kind, kind.connect()?))).collect::<io::Result<Vec<_>>>();
-    let (streams, is_over) = (lab.machine("client")?.namespace().within(connect)?, &AtomicBool::new(false));
+/// Opens the connections, and causes an event. Prints what has become of them, and returns how many
+/// have not continued.
+fn count_lost(
+    lab: &Lab,
+    name: &str,
+    event: impl FnOnce() -> Outcome,
+) -> Result<usize, Box<dyn Error>> {
+    let kinds = CONNECTIONS
+        .into_iter()
+        .flat_map(|(kind, count)| vec![kind; count]);
+    let connect = || {
+        kinds
+            .map(|kind| Ok((kind, kind.connect()?)))
+            .collect::<io::Result<Vec<_>>>()
+    };
+    let (streams, is_over) = (
+        lab.machine("client")?.namespace().within(connect)?,
+        &AtomicBool::new(false),
+    );
     let all = streams.len();
     let errors: Vec<io::Error> = thread::scope(|scope| {
-        let users =
-            streams.into_iter().map(|(kind, stream)| scope.spawn(move || kind.keep_using(stream, is_over)));
+        let users = streams
+            .into_iter()
+            .map(|(kind, stream)| scope.spawn(move || kind.keep_using(stream, is_over)));
         let (users, result) = (users.collect::<Vec<_>>(), event());
         is_over.store(true, Ordering::Relaxed);
-        result.map(|()| users.into_iter().filter_map(|user| user.join().expect("no panic").err()).collect())
+        result.map(|()| {
+            users
+                .into_iter()
+                .filter_map(|user| user.join().expect("no panic").err())
+                .collect()
+        })
     })?;
-    let hanging = errors.iter().filter(|error| error.kind() == io::ErrorKind::WouldBlock).count();
-    println!("{name}: {} continue, {} end, {hanging} hang", all - errors.len(), errors.len() - hanging);
+    let hanging = errors
+        .iter()
+        .filter(|error| error.kind() == io::ErrorKind::WouldBlock)
+        .count();
+    println!(
+        "{name}: {} continue, {} end, {hanging} hang",
+        all - errors.len(),
+        errors.len() - hanging
+    );
     Ok(errors.len())
 }
 
 fn start_servers(lab: &Lab, node: &Node) -> Outcome {
     let (machine, folder) = (node.machine(), node.machine().run_folder());
     host::prepare(node)?;
-    host::open(node, &["tcp dport { 80, 5432 }".into(), "meta l4proto 112".into()])?;
+    host::open(
+        node,
+        &["tcp dport { 80, 5432 }".into(), "meta l4proto 112".into()],
+    )?;
     host::set(machine, "ipv4/ip_nonlocal_bind", "1")?;
     fs::write(folder.join("nginx.conf"), NGINX)?;
     File::create(folder.join("large"))?.set_len(1 << 30)?;
     let log = |program: &str| lab.logs().join(format!("{}-{program}.log", node.name()));
-    run(machine.command("nginx").args("-p /run/chinthe -c nginx.conf -e stderr".split(' ')), &log("nginx"))?;
+    run(
+        machine
+            .command("nginx")
+            .args("-p /run/chinthe -c nginx.conf -e stderr".split(' ')),
+        &log("nginx"),
+    )?;
 
-    let (data, programs) = (folder.join("postgres"), postgres_programs().ok_or("no PostgreSQL")?);
+    let (data, programs) = (
+        folder.join("postgres"),
+        postgres_programs().ok_or("no PostgreSQL")?,
+    );
     fs::create_dir(&data)?;
     Command::new("chown").arg("postgres").arg(&data).succeed()?;
     let postgres = |name: &str| {
@@ -171,23 +228,41 @@ fn start_servers(lab: &Lab, node: &Node) -> Outcome {
         command.current_dir(&data).env("PGDATA", &data);
         command
     };
-    postgres("initdb").args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust"]).succeed()?;
+    postgres("initdb")
+        .args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust"])
+        .succeed()?;
     fs::write(data.join("pg_hba.conf"), "host all all all trust\n")?;
-    let settings =
-        "listen_addresses = '*'\nunix_socket_directories = ''\nmax_connections = 500\nshared_buffers = 4MB\n";
+    let settings = "listen_addresses = '*'\nunix_socket_directories = ''\nmax_connections = 500\nshared_buffers = 4MB\n";
     fs::write(data.join("postgresql.conf"), settings)?;
     run(&mut postgres("postgres"), &log("postgres"))?;
-    let is_ready = || postgres("pg_isready").args(["-h", "127.0.0.1"]).succeed().is_ok();
+    let is_ready = || {
+        postgres("pg_isready")
+            .args(["-h", "127.0.0.1"])
+            .succeed()
+            .is_ok()
+    };
     Ok(lab.wait_for("PostgreSQL", PATIENCE, is_ready)?)
 }
 
 fn start_keepalived(lab: &Lab, node: &Node, priority: &str) -> Result<Child, Box<dyn Error>> {
     let file = |name: &str| node.machine().run_folder().join(name);
-    fs::write(file("keepalived.conf"), KEEPALIVED.replace("PRIORITY", priority))?;
+    fs::write(
+        file("keepalived.conf"),
+        KEEPALIVED.replace("PRIORITY", priority),
+    )?;
     let mut keepalived = node.machine().command("keepalived");
-    keepalived.args(["--dont-fork", "--log-console", "--vrrp", "--use-file"]).arg(file("keepalived.conf"));
-    keepalived.arg("--pid").arg(file("keepalived.pid")).arg("--vrrp_pid").arg(file("vrrp.pid"));
-    run(&mut keepalived, &lab.logs().join(format!("{}-keepalived.log", node.name())))
+    keepalived
+        .args(["--dont-fork", "--log-console", "--vrrp", "--use-file"])
+        .arg(file("keepalived.conf"));
+    keepalived
+        .arg("--pid")
+        .arg(file("keepalived.pid"))
+        .arg("--vrrp_pid")
+        .arg(file("vrrp.pid"));
+    run(
+        &mut keepalived,
+        &lab.logs().join(format!("{}-keepalived.log", node.name())),
+    )
 }
 
 fn stop(keepalived: &mut Child) -> Outcome {
@@ -196,24 +271,39 @@ fn stop(keepalived: &mut Child) -> Outcome {
 }
 
 fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox) -> Outcome {
-    let needs = [("nginx", "nginx"), ("keepalived", "keepalived"), ("pg_ctlcluster", "postgresql")];
-    if !needs.iter().all(|(program, package)| is_installed(program, package)) {
+    let needs = [
+        ("nginx", "nginx"),
+        ("keepalived", "keepalived"),
+        ("pg_ctlcluster", "postgresql"),
+    ];
+    if !needs
+        .iter()
+        .all(|(program, package)| is_installed(program, package))
+    {
         return Ok(());
     }
     if sandbox.user_namespace() {
         println!("skipped: PostgreSQL needs a second user, which only root can provide");
         return Ok(());
     }
-    Command::new("mount").args(["--options-mode=ignore", "-o", "remount,size=1g", "/run"]).succeed()?;
+    Command::new("mount")
+        .args(["--options-mode=ignore", "-o", "remount,size=1g", "/run"])
+        .succeed()?;
     install(CHINTHE)?;
-    let builder = scene::post(sandbox).program(INSTALLED).config(ConfigSource::Text(CONFIG.into()));
+    let builder = scene::post(sandbox)
+        .program(INSTALLED)
+        .config(ConfigSource::Text(CONFIG.into()));
     let lab = &builder.without_daemons().start()?;
     let (ha1, ha2, arp_monitor) = (lab.node("ha1")?, lab.node("ha2")?, lab.arp_monitor(VIP)?);
-    lab.nodes().iter().try_for_each(|node| start_servers(lab, node))?;
+    lab.nodes()
+        .iter()
+        .try_for_each(|node| start_servers(lab, node))?;
     let await_holder = |name: &str| -> Outcome {
         let since = Instant::now();
-        let answers =
-            || arp_monitor.answerers(since).contains(name) && arp_monitor.holder().as_deref() == Some(name);
+        let answers = || {
+            arp_monitor.answerers(since).contains(name)
+                && arp_monitor.holder().as_deref() == Some(name)
+        };
         Ok(lab.wait_for(&format!("{name} to answer"), PATIENCE, answers)?)
     };
     let pause = || -> Outcome {
@@ -224,14 +314,25 @@ fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox
     };
 
     lab.nodes().iter().try_for_each(Node::start)?;
-    lab.wait_for("both nodes", PATIENCE, || lab.nodes().iter().all(scene::is_ready))?;
+    lab.wait_for("both nodes", PATIENCE, || {
+        lab.nodes().iter().all(scene::is_ready)
+    })?;
     await_holder("ha1")?;
-    let tell_and_await =
-        |words: &[&str], name| tell(lab, words).map_err(Into::into).and_then(|()| await_holder(name));
+    let tell_and_await = |words: &[&str], name| {
+        tell(lab, words)
+            .map_err(Into::into)
+            .and_then(|()| await_holder(name))
+    };
     let lost = [
-        count_lost(lab, "chinthe, drain", || tell_and_await(&["drain", "--node", "ha1"], "ha2"))?,
-        count_lost(lab, "chinthe, failback", || tell_and_await(&["ready", "--node", "ha1"], "ha1"))?,
-        count_lost(lab, "chinthe, upgrade", || tell_and_await(&["upgrade"], "ha1"))?,
+        count_lost(lab, "chinthe, drain", || {
+            tell_and_await(&["drain", "--node", "ha1"], "ha2")
+        })?,
+        count_lost(lab, "chinthe, failback", || {
+            tell_and_await(&["ready", "--node", "ha1"], "ha1")
+        })?,
+        count_lost(lab, "chinthe, upgrade", || {
+            tell_and_await(&["upgrade"], "ha1")
+        })?,
         count_lost(lab, "chinthe, pause", pause)?,
     ];
     for node in [ha2, ha1] {
@@ -248,10 +349,13 @@ fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox
         await_holder("ha1")
     };
     count_lost(lab, "keepalived, pause", pause)?;
-    let lost_at_drain =
-        count_lost(lab, "keepalived, drain", || stop(&mut first).and_then(|()| await_holder("ha2")))?;
+    let lost_at_drain = count_lost(lab, "keepalived, drain", || {
+        stop(&mut first).and_then(|()| await_holder("ha2"))
+    })?;
     count_lost(lab, "keepalived, failback", || fail_back(&mut first))?;
-    count_lost(lab, "keepalived, upgrade", || stop(&mut first).and_then(|()| fail_back(&mut first)))?;
+    count_lost(lab, "keepalived, upgrade", || {
+        stop(&mut first).and_then(|()| fail_back(&mut first))
+    })?;
     stop(&mut first).and(stop(&mut second))?;
     assert!(lost_at_drain > 0, "the test notices no lost connection");
     assert_eq!(lost, [0; 4]);

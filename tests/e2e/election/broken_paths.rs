@@ -6,8 +6,8 @@
 //! | after a fault of the holder alone, they get answers again | 5 s |
 //! | after the repair, `chinthe status` exits with 0 on all nodes | 10 s |
 //!
-//! A fault that shows only on a holder can't be seen to end after the hand-over. Then the repair includes the `chinthe move` that the status
-//! recommends.
+//! A fault that shows only on a holder can't be seen to end after the hand-over. Then the repair
+//! includes the `chinthe move` that the status recommends.
 //!
 //! A busy machine can't keep such limits, so they are four times as long by default.
 
@@ -55,7 +55,11 @@ const FAULTS: &[(&str, &[Place], Effect, Effect)] = &[
 ];
 
 /// The faults that also show on a backup, so that the VIP returns without an operator.
-const SEEN_ON_BACKUPS: [&str; 3] = ["drop at input", "drop at output", "no route to the backends"];
+const SEEN_ON_BACKUPS: [&str; 3] = [
+    "drop at input",
+    "drop at output",
+    "no route to the backends",
+];
 
 const NODES: &[Place] = &[Place::Holder, Place::Holder, Place::AllNodes];
 
@@ -69,29 +73,45 @@ enum Place {
 
 /// Causes a random fault, checks the status, and repairs the fault.
 pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Outcome {
-    let factor = if env::var("CHINTHE_STRICT").is_ok_and(|value| value == "1") { 1 } else { 4 };
+    let factor = if env::var("CHINTHE_STRICT").is_ok_and(|value| value == "1") {
+        1
+    } else {
+        4
+    };
     let has_table = table_size()? <= LARGEST_TABLE;
     if !has_table {
-        eprintln!("no step fills the table of connections: it has more than {LARGEST_TABLE} entries");
+        eprintln!(
+            "no step fills the table of connections: it has more than {LARGEST_TABLE} entries"
+        );
     }
-    let (name, places, cause, repair) = random.pick(&FAULTS[..FAULTS.len() - usize::from(!has_table)]);
+    let (name, places, cause, repair) =
+        random.pick(&FAULTS[..FAULTS.len() - usize::from(!has_table)]);
     let place = random.pick(places);
     let machines: Vec<&Machine> = match place {
         Place::Holder => vec![lab.machine(&scene::holder(&lab.nodes()[0]).ok_or("no holder")?)?],
         Place::AllNodes => lab.nodes().iter().map(Node::machine).collect(),
-        Place::Backends => lab.machines().filter(|machine| machine.name().starts_with("web")).collect(),
+        Place::Backends => lab
+            .machines()
+            .filter(|machine| machine.name().starts_with("web"))
+            .collect(),
     };
     eprintln!(
         "{} {name} on {:?}",
         jiff::Timestamp::now(),
-        machines.iter().map(|machine| machine.name()).collect::<Vec<_>>()
+        machines
+            .iter()
+            .map(|machine| machine.name())
+            .collect::<Vec<_>>()
     );
     machines.iter().try_for_each(|machine| cause(machine))?;
     let began = Instant::now();
     let are_served = || clients.iter().all(|client| client.answered_since(began));
     let is_well = |node: &&Node| {
-        node.status()
-            .is_ok_and(|status| status["problems"].as_array().is_some_and(|all| all.iter().all(is_note)))
+        node.status().is_ok_and(|status| {
+            status["problems"]
+                .as_array()
+                .is_some_and(|all| all.iter().all(is_note))
+        })
     };
     let is_noticed =
         || are_served() || place != Place::Holder && !lab.nodes().iter().any(|node| is_well(&node));
@@ -103,10 +123,21 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
         )
         .into());
     }
-    eprintln!("{} after {:?}", if are_served() { "served" } else { "degraded" }, began.elapsed());
-    holds_within((NOTICE_LIMIT * factor).saturating_sub(began.elapsed()).min(NOTICE_LIMIT), are_served);
+    eprintln!(
+        "{} after {:?}",
+        if are_served() { "served" } else { "degraded" },
+        began.elapsed()
+    );
+    holds_within(
+        (NOTICE_LIMIT * factor)
+            .saturating_sub(began.elapsed())
+            .min(NOTICE_LIMIT),
+        are_served,
+    );
     if factor == 1 && holds_within(WATCH_TIME, || !is_noticed()) {
-        return Err(format!("{name}: the status is 0 again, although clients are not served").into());
+        return Err(
+            format!("{name}: the status is 0 again, although clients are not served").into(),
+        );
     }
 
     machines.iter().try_for_each(|machine| repair(machine))?;
@@ -117,10 +148,16 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
             // The next round repeats a command that has failed.
             let _ = lab.nodes().iter().try_for_each(move_avoided_vips_back);
         }
-        lab.nodes().iter().all(|node| is_well(&node) && succeeds(node))
+        lab.nodes()
+            .iter()
+            .all(|node| is_well(&node) && succeeds(node))
     }) {
-        lab.nodes().iter().try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
-        return Err(format!("{name}: the status was degraded for too long after the repair").into());
+        lab.nodes()
+            .iter()
+            .try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
+        return Err(
+            format!("{name}: the status was degraded for too long after the repair").into(),
+        );
     }
     eprintln!("well {:?} after the repair", repaired.elapsed());
     Ok(())
@@ -131,8 +168,12 @@ fn move_avoided_vips_back(node: &Node) -> Outcome {
     let status = node.status()?;
     let problems = status["problems"].as_array().into_iter().flatten();
     for problem in problems.filter(|problem| problem["kind"] == "path_avoided") {
-        let vip = problem["subject"].as_str().ok_or("the problem has no subject")?;
-        if problem["hint"].as_str().is_some_and(|hint| hint.contains(&format!("move {vip} {}", node.name())))
+        let vip = problem["subject"]
+            .as_str()
+            .ok_or("the problem has no subject")?;
+        if problem["hint"]
+            .as_str()
+            .is_some_and(|hint| hint.contains(&format!("move {vip} {}", node.name())))
         {
             node.command().args(["move", vip, node.name()]).succeed()?;
             node.command().args(["move", vip, "--home"]).succeed()?;
@@ -142,7 +183,8 @@ fn move_avoided_vips_back(node: &Node) -> Outcome {
 }
 
 fn is_note(problem: &serde_json::Value) -> bool {
-    let kind = serde_json::from_value::<chinthe_report::status::ProblemKind>(problem["kind"].clone());
+    let kind =
+        serde_json::from_value::<chinthe_report::status::ProblemKind>(problem["kind"].clone());
     kind.is_ok_and(|kind| !kind.degrades())
 }
 
@@ -161,19 +203,47 @@ fn table_size() -> Result<u32, std::num::ParseIntError> {
 fn fill_table(machine: &Machine) -> Outcome {
     const NESTED: u16 = 0x8000;
     let attribute = |kind: u16, value: &[u8]| {
-        let mut bytes = [&(value.len() as u16 + 4).to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+        let mut bytes = [
+            &(value.len() as u16 + 4).to_ne_bytes(),
+            &kind.to_ne_bytes(),
+            value,
+        ]
+        .concat();
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes
     };
     let tuple = |kind: u16, from: Ipv4Addr, to: Ipv4Addr| {
         let addresses = [attribute(1, &from.octets()), attribute(2, &to.octets())].concat();
-        let ports = [attribute(1, &[17]), attribute(2, &[0, 9]), attribute(3, &[0, 9])].concat();
-        attribute(NESTED | kind, &[attribute(NESTED | 1, &addresses), attribute(NESTED | 2, &ports)].concat())
+        let ports = [
+            attribute(1, &[17]),
+            attribute(2, &[0, 9]),
+            attribute(3, &[0, 9]),
+        ]
+        .concat();
+        attribute(
+            NESTED | kind,
+            &[
+                attribute(NESTED | 1, &addresses),
+                attribute(NESTED | 2, &ports),
+            ]
+            .concat(),
+        )
     };
-    // The kernel makes room by removing entries without answers, so these have the status "assured". They last 40 s.
+    // The kernel makes room by removing entries without answers, so these have the status
+    // "assured". They last 40 s.
     let (first, server) = (Ipv4Addr::new(100, 64, 0, 0), Ipv4Addr::new(198, 51, 100, 1));
-    let (status, timeout) = (attribute(3, &14_u32.to_be_bytes()), attribute(7, &40_u32.to_be_bytes()));
-    let body = [vec![2, 0, 0, 0], tuple(1, first, server), tuple(2, server, first), status, timeout].concat();
+    let (status, timeout) = (
+        attribute(3, &14_u32.to_be_bytes()),
+        attribute(7, &40_u32.to_be_bytes()),
+    );
+    let body = [
+        vec![2, 0, 0, 0],
+        tuple(1, first, server),
+        tuple(2, server, first),
+        status,
+        timeout,
+    ]
+    .concat();
     let header = [
         &(body.len() as u32 + 16).to_ne_bytes()[..],
         &0x100_u16.to_ne_bytes(),
@@ -181,11 +251,16 @@ fn fill_table(machine: &Machine) -> Outcome {
         &[0; 8],
     ];
     let mut message = [header.concat(), body].concat();
-    let places: Vec<usize> =
-        (0..message.len()).filter(|at| message[*at..].starts_with(&first.octets())).collect();
-    let kernel = machine
-        .namespace()
-        .within(|| Ok(socket(AddressFamily::NETLINK, SocketType::RAW, Some(NETFILTER))?))?;
+    let places: Vec<usize> = (0..message.len())
+        .filter(|at| message[*at..].starts_with(&first.octets()))
+        .collect();
+    let kernel = machine.namespace().within(|| {
+        Ok(socket(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            Some(NETFILTER),
+        )?)
+    })?;
     for number in 0..table_size()? {
         for at in &places {
             message[*at..at + 4].copy_from_slice(&(first.to_bits() + number).to_be_bytes());

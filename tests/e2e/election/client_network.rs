@@ -21,19 +21,31 @@ const LIMIT: Duration = Duration::from_secs(3);
 /// Starts two nodes. Returns when ha1 holds the VIP and the client is served.
 pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
     let text = POST.replace("192.168.56.69", &VIP.to_string());
-    let text = text.replace("interface = \"eth1\"", &format!("interface = \"{INTERFACE}\""));
-    assert!(text.contains(&VIP.to_string()) && text.contains(INTERFACE), "{text}");
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let text = text.replace(
+        "interface = \"eth1\"",
+        &format!("interface = \"{INTERFACE}\""),
+    );
+    assert!(
+        text.contains(&VIP.to_string()) && text.contains(INTERFACE),
+        "{text}"
+    );
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     let client = lab.machine("client")?;
     client.cut_off(true)?;
     client.add_address(Ipv4Addr::new(10, 9, 0, 50), 24)?;
     for (host, node) in (1..).zip(lab.nodes()) {
-        node.machine().add_second_network(INTERFACE, Ipv4Addr::new(10, 9, 0, host))?;
+        node.machine()
+            .add_second_network(INTERFACE, Ipv4Addr::new(10, 9, 0, host))?;
         node.start()?;
     }
     let client = lab.client(scene::requests_to((VIP, 80)))?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
-        lab.nodes().iter().all(|node| holder(node).as_deref() == Some("ha1"))
+        lab.nodes()
+            .iter()
+            .all(|node| holder(node).as_deref() == Some("ha1"))
     })?;
     await_client(&lab, &client)?;
     Ok((client, lab))
@@ -41,41 +53,65 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
 
 fn await_client(lab: &Lab, client: &Client) -> Result<(), LabError> {
     let since = Instant::now();
-    lab.wait_for("the client to be served", PATIENCE, || client.answered_since(since))
+    lab.wait_for("the client to be served", PATIENCE, || {
+        client.answered_since(since)
+    })
 }
 
-fn a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s(sandbox: Sandbox) -> Outcome {
+fn a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s(
+    sandbox: Sandbox,
+) -> Outcome {
     let (client, lab) = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     let blocked_at = Instant::now();
     ha1.machine().block_port(INTERFACE, true)?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || holder(ha1).as_deref() == Some("ha2"))?;
+    lab.wait_for("ha2 to hold the VIP", PATIENCE, || {
+        holder(ha1).as_deref() == Some("ha2")
+    })?;
     await_client(&lab, &client)?;
     let gap = client.gap(blocked_at);
     eprintln!("the client was without an answer for {gap:?}");
     assert!(gap < LIMIT, "the client was without an answer for {gap:?}");
     let log = ha1.log_text();
-    assert!(log.contains("from=\"active\" to=\"initialize\" cause=\"clients_unreachable\""), "{log}");
+    assert!(
+        log.contains("from=\"active\" to=\"initialize\" cause=\"clients_unreachable\""),
+        "{log}"
+    );
     for node in lab.nodes() {
         lab.wait_for("both nodes to report the problem", PATIENCE, || {
-            node.status().is_ok_and(|status| status["problems"].to_string().contains("clients_unreachable"))
+            node.status().is_ok_and(|status| {
+                status["problems"]
+                    .to_string()
+                    .contains("clients_unreachable")
+            })
         })?;
     }
 
     ha1.machine().block_port(INTERFACE, false)?;
-    lab.wait_for("ha1 to hold the VIP again", PATIENCE, || holder(ha1).as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP again", PATIENCE, || {
+        holder(ha1).as_deref() == Some("ha1")
+    })?;
     await_client(&lab, &client)?;
     Ok(())
 }
 
 /// The client is the only other machine on its network.
-fn the_vip_stays_where_it_is_when_no_node_reaches_another_machine_there(sandbox: Sandbox) -> Outcome {
+fn the_vip_stays_where_it_is_when_no_node_reaches_another_machine_there(
+    sandbox: Sandbox,
+) -> Outcome {
     let (client, lab) = start(sandbox)?;
-    let transitions = || lab.nodes().iter().map(scene::transitions).sum::<Result<f64, LabError>>();
+    let transitions = || {
+        lab.nodes()
+            .iter()
+            .map(scene::transitions)
+            .sum::<Result<f64, LabError>>()
+    };
     let before = transitions()?;
     lab.machine("client")?.unplug()?;
     let unplugged_at = Instant::now();
-    lab.wait_for("twice the time of a failover", PATIENCE, || unplugged_at.elapsed() > LIMIT * 2)?;
+    lab.wait_for("twice the time of a failover", PATIENCE, || {
+        unplugged_at.elapsed() > LIMIT * 2
+    })?;
     lab.machine("client")?.plug()?;
     await_client(&lab, &client)?;
     assert!((transitions()? - before).abs() < 0.5, "the VIP has moved");

@@ -19,9 +19,15 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome {
-    let text =
-        format!("[cluster]\nname = 'myweb'\nseeds = []\n{}", &POST[POST.find("[[vip]]").ok_or("no VIP")?..]);
-    let scene = Scene::of(scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)))?;
+    let text = format!(
+        "[cluster]\nname = 'myweb'\nseeds = []\n{}",
+        &POST[POST.find("[[vip]]").ok_or("no VIP")?..]
+    );
+    let scene = Scene::of(
+        scene::post(sandbox)
+            .nodes(3)
+            .config(ConfigSource::Text(text)),
+    )?;
     await_none(&scene.lab, &["ha1", "ha2", "ha3"])?;
     let ha1 = scene.node("ha1")?;
     scene.moves_to("ha3", |_| ha1.kill9_daemon())?;
@@ -35,45 +41,79 @@ fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome
 fn nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes(sandbox: Sandbox) -> Outcome {
     let mut text = POST.to_owned();
     for host in 110..150 {
-        write!(text, "\n[[vip]]\nname = 'w{host}'\naddress = '192.168.56.{host}'\ninterface = 'eth1'\n")?;
-        writeln!(text, "priority = {{ ha1 = 101 }}\nadvertisement_interval = '500ms'")?;
+        write!(
+            text,
+            "\n[[vip]]\nname = 'w{host}'\naddress = '192.168.56.{host}'\ninterface = 'eth1'\n"
+        )?;
+        writeln!(
+            text,
+            "priority = {{ ha1 = 101 }}\nadvertisement_interval = '500ms'"
+        )?;
     }
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     let mut sniffer = Sniffer::at(lab.machine("ha2")?)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     await_none(&lab, &["ha1", "ha2"])?;
     // The headers of IPv6 and UDP have 48 bytes.
-    let longest = sniffer.heard().iter().map(|packet| packet.payload.len() + 48).max();
+    let longest = sniffer
+        .heard()
+        .iter()
+        .map(|packet| packet.payload.len() + 48)
+        .max();
     assert_eq!(longest, Some(1200));
     Ok(())
 }
 
 /// The names lead to a second network, so the address towards the VIP is the wrong one.
-fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(sandbox: Sandbox) -> Outcome {
+fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
+    sandbox: Sandbox,
+) -> Outcome {
     let text = format!(
         "[cluster]\nname = 'myweb'\nseeds = ['ha1', 'ha2']\n{}",
         &POST[POST.find("[[vip]]").ok_or("no VIP")?..]
     );
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     let hosts = |node: &chinthe_lab::Node| node.machine().run_folder().join("hosts");
     for (host, node) in (1..).zip(lab.nodes()) {
-        node.machine().add_second_network("eth2", Ipv4Addr::new(10, 9, 0, host))?;
+        node.machine()
+            .add_second_network("eth2", Ipv4Addr::new(10, 9, 0, host))?;
         // Without beacons, only the names lead to the other node.
         node.machine().isolate(true)?;
         fs::write(hosts(node), format!("127.0.1.1 {}\n", node.name()))?;
-        node.machine().command("mount").arg("--bind").arg(hosts(node)).arg("/etc/hosts").succeed()?;
+        node.machine()
+            .command("mount")
+            .arg("--bind")
+            .arg(hosts(node))
+            .arg("/etc/hosts")
+            .succeed()?;
         node.start()?;
     }
-    lab.wait_for("both nodes to run", PATIENCE, || lab.nodes().iter().all(scene::is_ready))?;
+    lab.wait_for("both nodes to run", PATIENCE, || {
+        lab.nodes().iter().all(scene::is_ready)
+    })?;
     for (other, node) in [2, 1].into_iter().zip(lab.nodes()) {
-        fs::write(hosts(node), format!("127.0.1.1 {}\n10.9.0.{other} ha{other}\n", node.name()))?;
+        fs::write(
+            hosts(node),
+            format!("127.0.1.1 {}\n10.9.0.{other} ha{other}\n", node.name()),
+        )?;
     }
     for node in lab.nodes() {
         lab.wait_for("the nodes to meet on the second network", PATIENCE, || {
-            let members =
-                node.status().unwrap_or_default()["members"].as_array().cloned().unwrap_or_default();
+            let members = node.status().unwrap_or_default()["members"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             let alive = members.iter().filter(|member| member["state"] == "alive");
-            alive.filter(|member| member["address"].to_string().contains("10.9.0.")).count() == 2
+            alive
+                .filter(|member| member["address"].to_string().contains("10.9.0."))
+                .count()
+                == 2
         })?;
     }
     Ok(())

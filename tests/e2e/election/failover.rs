@@ -44,7 +44,9 @@ fn comes_home(
 
 fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox)?;
-    let (began, _) = scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.node("ha1")?.terminate())?;
+    let (began, _) = scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.node("ha1")?.terminate()
+    })?;
     let ha1 = scene.node("ha1")?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
     assert!(!has_vip(ha1.machine()));
@@ -62,33 +64,52 @@ fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcom
 
 fn a_killed_daemon_loses_the_vip_at_once(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.node("ha1")?.kill9_daemon()
+    })?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
 fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.machine("ha1")?.unplug())?;
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.machine("ha1")?.unplug()
+    })?;
     let ha1 = scene.lab.machine("ha1")?;
-    scene.lab.wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
+    scene
+        .lab
+        .wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
     comes_home(scene, |lab| lab.machine("ha1")?.plug())
 }
 
 fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outcome {
     let text = cluster::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
-    let builder = Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(text));
+    let builder = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .config(ConfigSource::Text(text));
     let mut scene = Scene::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
     for _ in 0..3 {
-        scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.machine("ha1")?.unplug())?;
+        scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+            lab.machine("ha1")?.unplug()
+        })?;
         let ha1 = scene.lab.machine("ha1")?;
-        scene.lab.wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
-        let taken = || sum(scene.node("ha2")?, "chinthe_vip_transitions_total", &["to=\"active\""]);
+        scene
+            .lab
+            .wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
+        let taken = || {
+            sum(
+                scene.node("ha2")?,
+                "chinthe_vip_transitions_total",
+                &["to=\"active\""],
+            )
+        };
         let before = taken()?;
         let began = Instant::now();
         scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.machine("ha1")?.plug())?;
         scene.await_home()?;
-        // The kernel of ha1 now sends old advertisements, from before ha1 noticed the missing cable.
+        // The kernel of ha1 now sends old advertisements, from before ha1 noticed the missing
+        // cable.
         assert!(taken()? <= before, "ha2 let go of it, and took it back");
         scene.client.finish();
         scene.assert_only_in_flight_failed(began);
@@ -101,7 +122,9 @@ fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outco
 
 fn a_machine_without_power_loses_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.node("ha1")?.power_off()
+    })?;
     comes_home(scene, |lab| lab.node("ha1")?.power_on())
 }
 
@@ -111,12 +134,19 @@ fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Ou
         let ha1 = lab.machine("ha1")?;
         for web in ["web1", "web2"] {
             let web = lab.machine(web)?;
-            if refuse { ha1.reject_packets_to(web)? } else { ha1.accept_packets_to(web)? }
+            if refuse {
+                ha1.reject_packets_to(web)?
+            } else {
+                ha1.accept_packets_to(web)?
+            }
         }
         Ok(())
     };
     scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| both(lab, true))?;
-    assert_eq!(scene.node("ha1")?.status()?["vips"][0]["effective_priority"], 101);
+    assert_eq!(
+        scene.node("ha1")?.status()?["vips"][0]["effective_priority"],
+        101
+    );
     comes_home(scene, |lab| both(lab, false))
 }
 
@@ -142,11 +172,16 @@ fn the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard(sandbox: Sandbox) 
 fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |_| ha1.machine().remove_interface())?;
-    assert_eq!(ha1.get("/livez")?, "ok\n", "the daemon lives on");
-    scene.lab.wait_for("ha1 to say that it can't hold it", PATIENCE, || {
-        ha1.status().is_ok_and(|status| status["vips"][0]["state"] == "initialize")
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |_| {
+        ha1.machine().remove_interface()
     })?;
+    assert_eq!(ha1.get("/livez")?, "ok\n", "the daemon lives on");
+    scene
+        .lab
+        .wait_for("ha1 to say that it can't hold it", PATIENCE, || {
+            ha1.status()
+                .is_ok_and(|status| status["vips"][0]["state"] == "initialize")
+        })?;
     ha1.terminate()?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
     scene.assert_one_answerer();

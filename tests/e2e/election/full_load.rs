@@ -11,8 +11,9 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use crate::support::harness::{Outcome, Test, endurance, test_fn};
 use crate::support::scene::{self, POST, Scene, VIP, sum};
 
-pub(super) const TESTS: &[Test] =
-    &[test_fn!(a_holder_at_full_load_misses_no_advertisement).within(Duration::from_secs(900)).heavy()];
+pub(super) const TESTS: &[Test] = &[test_fn!(a_holder_at_full_load_misses_no_advertisement)
+    .within(Duration::from_secs(900))
+    .heavy()];
 
 /// The port and the number of parallel streams.
 const PORT: u16 = 81;
@@ -23,7 +24,10 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = \"flood\"\nlisten = [\"0.0.0.0:81\"]\n\
                    [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:81\"\n";
     let config = ConfigSource::Text(format!("{POST}{service}"));
-    let lab = scene::post(sandbox).config(config).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(config)
+        .without_daemons()
+        .start()?;
     let ending = Arc::new(AtomicBool::new(false));
     serve_flood(&lab, &ending)?;
     for node in lab.nodes() {

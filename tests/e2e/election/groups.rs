@@ -8,25 +8,36 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, PATIENCE, POST, Scene, has_address};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(two_vips_on_two_interfaces_move_together_for_every_reason)];
+pub(super) const TESTS: &[Test] = &[test_fn!(
+    two_vips_on_two_interfaces_move_together_for_every_reason
+)];
 
 const INNER: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 69);
 
 fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -> Outcome {
     // Alone, the second VIP would be on ha2.
-    let second =
-        format!("name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}");
+    let second = format!(
+        "name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}"
+    );
     let text = format!("{POST}[[vip]]\n{second}").replace("[[vip]]", "[[vip]]\ngroup = 'web'");
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     for (host, node) in (1..).zip(lab.nodes()) {
-        node.machine().add_second_network("eth2", Ipv4Addr::new(10, 7, 0, host))?;
+        node.machine()
+            .add_second_network("eth2", Ipv4Addr::new(10, 7, 0, host))?;
         node.start()?;
     }
     let scene = Scene::watch(lab)?;
     let both_on = |name| {
         scene.await_holder(name, PATIENCE)?;
         let machine = scene.lab.machine(name)?;
-        scene.lab.wait_for("the second VIP to follow", PATIENCE, || has_address(machine, INNER.into()))
+        scene
+            .lab
+            .wait_for("the second VIP to follow", PATIENCE, || {
+                has_address(machine, INNER.into())
+            })
     };
     both_on("ha1")?;
 

@@ -19,16 +19,27 @@ pub(super) const TESTS: &[Test] = &[
 
 fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Error>> {
     let output = node.command().args(words).output()?;
-    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+    Ok((
+        output.status.code(),
+        String::from_utf8([output.stdout, output.stderr].concat())?,
+    ))
 }
 
 fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Outcome {
     let mut scene = scene::start(sandbox)?;
     let (began, _) = scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     let ha1 = scene.node("ha1")?;
-    assert!(ha1.log_text().contains("from=\"active\" to=\"backup\" cause=\"moved\""), "{}", ha1.log_text());
+    assert!(
+        ha1.log_text()
+            .contains("from=\"active\" to=\"backup\" cause=\"moved\""),
+        "{}",
+        ha1.log_text()
+    );
     let words = ha1.get("/api/v1/administration")?;
-    assert!(words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""), "{words}");
+    assert!(
+        words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""),
+        "{words}"
+    );
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.client = scene.lab.client(scene::requests_to(TARGET))?;
@@ -43,7 +54,10 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
     let scene = Scene::of(scene::post(sandbox).nodes(3))?;
     // The commands run on a node that is neither the old nor the new holder.
     let ha3 = scene.node("ha3")?;
-    assert_eq!(say(ha3, &["drain", "--node", "ha3"])?, (Some(0), "node ha3: drain\n".into()));
+    assert_eq!(
+        say(ha3, &["drain", "--node", "ha3"])?,
+        (Some(0), "node ha3: drain\n".into())
+    );
     for (words, holder) in [
         (&["move", "vi_1", "ha2", "--for", "1h"][..], "ha2"),
         (&["drain", "--node", "ha2"], "ha1"),
@@ -56,36 +70,63 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
             status == Some(0) && printed.ends_with(&format!("\n{holder} now holds vi_1\n")),
             "{words:?}: {printed}"
         );
-        assert!(scene::has_address(scene.lab.machine(holder)?, (*TARGET.ip()).into()), "{words:?}");
+        assert!(
+            scene::has_address(scene.lab.machine(holder)?, (*TARGET.ip()).into()),
+            "{words:?}"
+        );
     }
 
     let (status, printed) = say(ha3, &["move", "vi_1", "ha1", "--for", "1h"])?;
     assert!(
-        status == Some(1) && printed.contains("error: `vi_1` has not moved to `ha1`: an operator drains it"),
+        status == Some(1)
+            && printed.contains("error: `vi_1` has not moved to `ha1`: an operator drains it"),
         "{printed}"
     );
-    let until =
-        ha3.status()?["overrides"][2]["until"].as_str().ok_or("no end")?.parse::<jiff::Timestamp>()?;
+    let until = ha3.status()?["overrides"][2]["until"]
+        .as_str()
+        .ok_or("no end")?
+        .parse::<jiff::Timestamp>()?;
     let (_, table) = say(ha3, &["status"])?;
-    let rows = table.lines().skip_while(|line| !line.starts_with("OVERRIDE")).skip(1).take(3);
-    let rows: Vec<String> = rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    let rows = table
+        .lines()
+        .skip_while(|line| !line.starts_with("OVERRIDE"))
+        .skip(1)
+        .take(3);
+    let rows: Vec<String> = rows
+        .map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
     let moved = format!("vi_1 moved to ha1 {until:.0} ha3");
-    assert_eq!(rows, ["node ha1 maint no end ha3", "node ha3 drain no end ha3", &moved]);
+    assert_eq!(
+        rows,
+        [
+            "node ha1 maint no end ha3",
+            "node ha3 drain no end ha3",
+            &moved
+        ]
+    );
 
     let (status, printed) = say(ha3, &["drain", "--node", "ha2"])?;
-    assert!(status == Some(1) && printed.contains("error: no node holds `vi_1`"), "{printed}");
+    assert!(
+        status == Some(1) && printed.contains("error: no node holds `vi_1`"),
+        "{printed}"
+    );
     Ok(())
 }
 
 fn a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2", "--for", "15s"]))?;
+    scene.moves_to("ha2", |lab| {
+        tell(lab, &["move", "vi_1", "ha2", "--for", "15s"])
+    })?;
     let pinned = Instant::now();
     scene.moves_to("ha1", |lab| tell(lab, &["drain", "--node", "ha2"]))?;
     scene.moves_to("ha2", |lab| tell(lab, &["ready", "--node", "ha2"]))?;
     // After the override has expired, the better node holds the VIP again.
     scene.await_holder("ha1", PATIENCE)?;
-    assert!(pinned.elapsed() > Duration::from_secs(10), "it ended too soon");
+    assert!(
+        pinned.elapsed() > Duration::from_secs(10),
+        "it ended too soon"
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -100,17 +141,26 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     }
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.node("ha1")?.start()?;
-    scene.lab.wait_for("ha2 to say that it waits", PATIENCE, || {
-        ha2.status().is_ok_and(|status| status["vips"][0]["damped"]["ha1"].as_u64() > Some(0))
-            && ha2.metric("chinthe_vip_damped_members{vip=\"vi_1\"}").is_ok_and(|value| value == Some(1.0))
-    })?;
+    scene
+        .lab
+        .wait_for("ha2 to say that it waits", PATIENCE, || {
+            ha2.status()
+                .is_ok_and(|status| status["vips"][0]["damped"]["ha1"].as_u64() > Some(0))
+                && ha2
+                    .metric("chinthe_vip_damped_members{vip=\"vi_1\"}")
+                    .is_ok_and(|value| value == Some(1.0))
+        })?;
     let candidate = |status: &serde_json::Value| status["vips"][0]["candidates"][0].clone();
-    scene.lab.wait_for("ha1 to be the better candidate", PATIENCE, || {
-        ha2.status().is_ok_and(|status| {
-            let first = candidate(&status);
-            first["node"] == "ha1" && first["effective_priority"] == 103 && first["eligible"] == true
-        })
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to be the better candidate", PATIENCE, || {
+            ha2.status().is_ok_and(|status| {
+                let first = candidate(&status);
+                first["node"] == "ha1"
+                    && first["effective_priority"] == 103
+                    && first["eligible"] == true
+            })
+        })?;
     assert_eq!(scene::holder(ha2).as_deref(), Some("ha2"));
     // A clean restart doesn't count as a repeated failure.
     let ha1 = scene.node("ha1")?;
@@ -125,13 +175,22 @@ fn a_wrong_name_in_a_move_changes_nothing(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     for (words, part) in [
-        (&["move", "vi_2", "ha2"][..], "there is no VIP called `vi_2`: did you mean `vi_1`?"),
-        (&["move", "vi_1", "ha3"], "there is no node called `ha3`: did you mean `ha1`?"),
+        (
+            &["move", "vi_2", "ha2"][..],
+            "there is no VIP called `vi_2`: did you mean `vi_1`?",
+        ),
+        (
+            &["move", "vi_1", "ha3"],
+            "there is no node called `ha3`: did you mean `ha1`?",
+        ),
         (&["move", "vi_1", "ha2", "--for", "10"], "has no unit"),
     ] {
         let (status, said) = say(ha1, words)?;
         assert_eq!(status, Some(1), "{words:?}: {said}");
-        assert!(said.starts_with("error: ") && said.contains(part) && said.contains("\nhint: "), "{said}");
+        assert!(
+            said.starts_with("error: ") && said.contains(part) && said.contains("\nhint: "),
+            "{said}"
+        );
     }
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
     scene.await_home()?;

@@ -23,12 +23,21 @@ const INTERVAL_TEXT: &str = "500ms";
 /// Starts nodes with one seed. Returns when `first` holds the VIP and all health views are known.
 fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError> {
     let priority = format!("priority = {{ {first} = 110 }}");
-    let text = file(&[SEED], INTERVAL_TEXT, "").replace("priority = { ha1 = 105, ha2 = 104 }", &priority);
+    let text =
+        file(&[SEED], INTERVAL_TEXT, "").replace("priority = { ha1 = 105, ha2 = 104 }", &priority);
     assert!(text.contains(&priority), "{text}");
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(nodes).config(ConfigSource::Text(text)).start()?;
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(nodes)
+        .config(ConfigSource::Text(text))
+        .start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let client = lab.client(scene::requests_to(TARGET))?;
-    let scene = Scene { client, arp_monitor, lab };
+    let scene = Scene {
+        client,
+        arp_monitor,
+        lab,
+    };
     scene.await_holder(first, PATIENCE)?;
     for node in scene.lab.nodes() {
         for web in ["web1", "web2"] {
@@ -40,9 +49,14 @@ fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError>
 
 /// The health views of a backend in the status of `node`.
 fn views(node: &Node, web: &str) -> BTreeMap<String, String> {
-    let Ok(backend) = backend(node, web) else { return BTreeMap::new() };
+    let Ok(backend) = backend(node, web) else {
+        return BTreeMap::new();
+    };
     let views = backend["views"].as_object().cloned().unwrap_or_default();
-    views.into_iter().map(|(name, view)| (name, view.as_str().unwrap_or_default().to_owned())).collect()
+    views
+        .into_iter()
+        .map(|(name, view)| (name, view.as_str().unwrap_or_default().to_owned()))
+        .collect()
 }
 
 /// Waits until `node` has exactly `number` views with this verdict.
@@ -54,12 +68,16 @@ fn await_views(
     number: usize,
 ) -> Result<(), LabError> {
     let what = format!("{} to show {number} such views of {web}", node.name());
-    lab.wait_for(&what, PATIENCE, || views(node, web).values().filter(|view| kind(view)).count() == number)
+    lab.wait_for(&what, PATIENCE, || {
+        views(node, web).values().filter(|view| kind(view)).count() == number
+    })
 }
 
 /// A node's effective priority.
 fn priority(node: &Node) -> Result<i64, LabError> {
-    Ok(node.status()?["vips"][0]["effective_priority"].as_i64().unwrap_or(-1))
+    Ok(node.status()?["vips"][0]["effective_priority"]
+        .as_i64()
+        .unwrap_or(-1))
 }
 
 fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox) -> Outcome {
@@ -73,29 +91,47 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     let found = Instant::now();
     for node in scene.lab.nodes() {
         let name = node.name();
-        scene.lab.wait_for(&format!("{name} to show that ha3 sees web2 down"), PATIENCE, || {
-            views(node, "web2").get("ha3").is_some_and(|view| view == "down")
-        })?;
+        scene.lab.wait_for(
+            &format!("{name} to show that ha3 sees web2 down"),
+            PATIENCE,
+            || {
+                views(node, "web2")
+                    .get("ha3")
+                    .is_some_and(|view| view == "down")
+            },
+        )?;
         let series = "chinthe_backend_views{service=\"myweb\",backend=\"web2\",verdict=\"down\"}";
         let labels = ["service=\"myweb\"", "backend=\"web2\"", "verdict=\"down\""];
-        scene.lab.wait_for(&format!("{series} on {name}"), PATIENCE, || {
-            sum(node, "chinthe_backend_views", &labels).is_ok_and(|count| (count - 1.0).abs() < 0.1)
-        })?;
+        scene
+            .lab
+            .wait_for(&format!("{series} on {name}"), PATIENCE, || {
+                sum(node, "chinthe_backend_views", &labels)
+                    .is_ok_and(|count| (count - 1.0).abs() < 0.1)
+            })?;
         let backend = backend(node, "web2")?;
         assert_eq!(backend["agreed"], "up", "{name}: {backend}");
         let own = if name == "ha3" { "down" } else { "up" };
         assert_eq!(backend["health"], own, "{name}: {backend}");
-        let disagrees = node.metric("chinthe_backend_disagreement{service=\"myweb\",backend=\"web2\"}")?;
-        assert_eq!(disagrees, Some(if name == "ha3" { 1.0 } else { 0.0 }), "{name}");
+        let disagrees =
+            node.metric("chinthe_backend_disagreement{service=\"myweb\",backend=\"web2\"}")?;
+        assert_eq!(
+            disagrees,
+            Some(if name == "ha3" { 1.0 } else { 0.0 }),
+            "{name}"
+        );
     }
     eprintln!("all nodes showed ha3's view after {:?}", found.elapsed());
 
     scene.lab.wait_for("the VIP to move", PATIENCE, || {
-        scene.arp_monitor.holder().is_some_and(|holder| holder != "ha3")
+        scene
+            .arp_monitor
+            .holder()
+            .is_some_and(|holder| holder != "ha3")
     })?;
     eprintln!("the VIP had moved after {:?}", found.elapsed());
     scene.lab.wait_for("ha3 to be a backup", PATIENCE, || {
-        ha3.status().is_ok_and(|status| status["vips"][0]["state"] == "backup")
+        ha3.status()
+            .is_ok_and(|status| status["vips"][0]["state"] == "backup")
     })?;
     // It doesn't take the VIP back while it reaches fewer backends, despite its higher priority.
     let settled = Instant::now();
@@ -105,7 +141,10 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     })?;
     assert!(priority(ha3)? < 102, "below the peers that reach more");
     let taken = sum(ha3, "chinthe_vip_transitions_total", &["to=\"active\""])?;
-    assert!((taken - 1.0).abs() < 0.1, "it took the VIP once, at the start: {taken}");
+    assert!(
+        (taken - 1.0).abs() < 0.1,
+        "it took the VIP once, at the start: {taken}"
+    );
 
     scene.lab.heal("ha3", "web2")?;
     scene.await_holder("ha3", PATIENCE)?;
@@ -124,12 +163,19 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
     let before = priorities()?;
     assert_eq!(before, [102, 102, 112]);
     let transitions = || -> Result<f64, LabError> {
-        nodes.iter().map(|node| sum(node, "chinthe_vip_transitions_total", &[])).sum()
+        nodes
+            .iter()
+            .map(|node| sum(node, "chinthe_vip_transitions_total", &[]))
+            .sum()
     };
     let moved = transitions()?;
     for cut in [true, false] {
         for node in nodes {
-            if cut { scene.lab.cut(node.name(), "web2")? } else { scene.lab.heal(node.name(), "web2")? }
+            if cut {
+                scene.lab.cut(node.name(), "web2")?
+            } else {
+                scene.lab.heal(node.name(), "web2")?
+            }
         }
         let view = if cut { "down" } else { "up" };
         let mut settled = None;
@@ -139,7 +185,10 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
             || {
                 let now = priorities().unwrap_or_default();
                 assert_eq!(now, before);
-                if nodes.iter().all(|node| views(node, "web2").values().filter(|v| *v == view).count() == 3) {
+                if nodes
+                    .iter()
+                    .all(|node| views(node, "web2").values().filter(|v| *v == view).count() == 3)
+                {
                     settled.get_or_insert_with(Instant::now);
                 }
                 settled.is_some_and(|since| since.elapsed() > 4 * INTERVAL)
@@ -149,7 +198,10 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
             assert_eq!(backend(node, "web2")?["agreed"], view, "{}", node.name());
         }
     }
-    assert!((transitions()? - moved).abs() < 0.1, "the VIP has stayed where it was");
+    assert!(
+        (transitions()? - moved).abs() < 0.1,
+        "the VIP has stayed where it was"
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -159,7 +211,12 @@ fn of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip(sandbox: Sandbo
     scene.lab.cut("ha1", "web2")?;
     scene.await_holder("ha2", PATIENCE)?;
     for node in scene.lab.nodes() {
-        assert_eq!(backend(node, "web2")?["agreed"], "up", "{}: a tie is up", node.name());
+        assert_eq!(
+            backend(node, "web2")?["agreed"],
+            "up",
+            "{}: a tie is up",
+            node.name()
+        );
     }
     // Both nodes reach one backend, so the priority decides again.
     scene.lab.cut("ha2", "web1")?;
@@ -183,17 +240,25 @@ fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
     }
     let rest = &scene.lab.nodes()[..1];
     for node in rest {
-        scene.lab.wait_for(&format!("{} to miss two", node.name()), PATIENCE, || {
-            members(node).values().filter(|state| *state == "dead").count() == 2
-        })?;
+        scene
+            .lab
+            .wait_for(&format!("{} to miss two", node.name()), PATIENCE, || {
+                members(node)
+                    .values()
+                    .filter(|state| *state == "dead")
+                    .count()
+                    == 2
+            })?;
     }
     for node in rest {
         scene.lab.cut(node.name(), "web2")?;
     }
     for node in rest {
-        scene.lab.wait_for(&format!("{} to agree that web2 is down", node.name()), PATIENCE, || {
-            backend(node, "web2").is_ok_and(|backend| backend["agreed"] == "down")
-        })?;
+        scene.lab.wait_for(
+            &format!("{} to agree that web2 is down", node.name()),
+            PATIENCE,
+            || backend(node, "web2").is_ok_and(|backend| backend["agreed"] == "down"),
+        )?;
         assert!(scene::is_ready(node));
     }
     Ok(())

@@ -25,7 +25,11 @@ const ROUNDS: f64 = 50.0;
 /// A lab with one seed, without running daemons.
 fn by_one_seed(sandbox: Sandbox, nodes: usize) -> Builder {
     let text = file(&[SEED], "500ms", "");
-    Lab::builder(sandbox).program(CHINTHE).nodes(nodes).config(ConfigSource::Text(text)).without_daemons()
+    Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(nodes)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
 }
 
 /// Starts the first `count` nodes and waits until each one knows all others.
@@ -39,10 +43,16 @@ fn start_first(count: usize, builder: Builder) -> Result<Scene, LabError> {
 
 /// Waits until each of `nodes` sees exactly these nodes as alive, and the same holder.
 fn await_all(lab: &Lab, nodes: &[Node]) -> Result<(), LabError> {
-    let wanted: BTreeMap<String, String> =
-        nodes.iter().map(|node| (node.name().to_owned(), "alive".to_owned())).collect();
+    let wanted: BTreeMap<String, String> = nodes
+        .iter()
+        .map(|node| (node.name().to_owned(), "alive".to_owned()))
+        .collect();
     for node in nodes {
-        let what = format!("{} to see all members alive: {:?}", node.name(), members(node));
+        let what = format!(
+            "{} to see all members alive: {:?}",
+            node.name(),
+            members(node)
+        );
         lab.wait_for(&what, PATIENCE, || members(node) == wanted)?;
     }
     lab.wait_for("one holder", PATIENCE, || {
@@ -54,12 +64,18 @@ fn await_all(lab: &Lab, nodes: &[Node]) -> Result<(), LabError> {
 /// Waits until `member` has this state in the status of `node`.
 fn await_state(lab: &Lab, node: &Node, member: &str, state: &str) -> Result<(), LabError> {
     let what = format!("{} to see {member} {state}", node.name());
-    lab.wait_for(&what, PATIENCE, || members(node).get(member).is_some_and(|now| now == state))
+    lab.wait_for(&what, PATIENCE, || {
+        members(node).get(member).is_some_and(|now| now == state)
+    })
 }
 
 /// The number of gossip messages that `node` received.
 fn gossip_heard(node: &Node) -> Result<f64, LabError> {
-    sum(node, "chinthe_peer_messages_total", &["channel=\"gossip\"", "direction=\"in\""])
+    sum(
+        node,
+        "chinthe_peer_messages_total",
+        &["channel=\"gossip\"", "direction=\"in\""],
+    )
 }
 
 /// Drops the gossip that arrives at `node`: the third byte of an envelope is its channel.
@@ -70,7 +86,10 @@ fn drop_gossip(node: &Node) -> Result<(), LabError> {
 }
 
 fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {
-    let (one, two) = (file(&[SEED], "500ms", ""), file(&[SEED, "192.168.56.23"], "500ms", ""));
+    let (one, two) = (
+        file(&[SEED], "500ms", ""),
+        file(&[SEED, "192.168.56.23"], "500ms", ""),
+    );
     let mut texts = vec![one; 3];
     texts.push(two);
     let builder = by_one_seed(sandbox, 4).config(ConfigSource::Texts(texts));
@@ -85,16 +104,24 @@ fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) 
         await_state(&scene.lab, node, "ha1", "dead")?;
         let (_, others) = but_the_seed(node);
         assert_eq!(others.len(), 2, "{}: {others:?}", node.name());
-        assert!(others.values().all(|state| state == "alive"), "{}: {others:?}", node.name());
+        assert!(
+            others.values().all(|state| state == "alive"),
+            "{}: {others:?}",
+            node.name()
+        );
     }
     scene.await_holder("ha2", PATIENCE)?;
     scene.node("ha4")?.start()?;
     let began = Instant::now();
     for node in &scene.lab.nodes()[1..] {
-        scene.lab.wait_for(&format!("{} to see three alive", node.name()), PATIENCE, || {
-            let (_, others) = but_the_seed(node);
-            others.len() == 3 && others.values().all(|state| state == "alive")
-        })?;
+        scene.lab.wait_for(
+            &format!("{} to see three alive", node.name()),
+            PATIENCE,
+            || {
+                let (_, others) = but_the_seed(node);
+                others.len() == 3 && others.values().all(|state| state == "alive")
+            },
+        )?;
     }
     eprintln!("the new node was known to all after {:?}", began.elapsed());
     // The seed returns and finds all nodes, because they contact it again and again.
@@ -105,8 +132,8 @@ fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) 
     Ok(())
 }
 
-/// Members introduce the nodes that they know. Nodes that start together with one seed have to find each other before one of them
-/// takes the VIP as vacant. Gossip alone would be too slow.
+/// Members introduce the nodes that they know. Nodes that start together with one seed have to find
+/// each other before one of them takes the VIP as vacant. Gossip alone would be too slow.
 fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
     let lab = by_one_seed(sandbox, 5).start()?;
     for node in lab.nodes() {
@@ -118,7 +145,12 @@ fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
         await_all(&lab, nodes)?;
         nodes.iter().try_for_each(Node::kill9_both)?;
     }
-    assert_eq!(arp_monitor.double_answers(), 0, "{:?}", arp_monitor.doubles());
+    assert_eq!(
+        arp_monitor.double_answers(),
+        0,
+        "{:?}",
+        arp_monitor.doubles()
+    );
     Ok(())
 }
 
@@ -131,25 +163,37 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
     for node in first_three {
         // No message for several intervals after the rule was added.
         let (mut before, mut still) = (f64::NAN, Instant::now());
-        scene.lab.wait_for(&format!("gossip to die on {}", node.name()), PATIENCE, || {
-            let now = gossip_heard(node).unwrap_or(f64::NAN);
-            if now.to_bits() != before.to_bits() {
-                (before, still) = (now, Instant::now());
-            }
-            still.elapsed() > Duration::from_secs(2)
-        })?;
+        scene.lab.wait_for(
+            &format!("gossip to die on {}", node.name()),
+            PATIENCE,
+            || {
+                let now = gossip_heard(node).unwrap_or(f64::NAN);
+                if now.to_bits() != before.to_bits() {
+                    (before, still) = (now, Instant::now());
+                }
+                still.elapsed() > Duration::from_secs(2)
+            },
+        )?;
     }
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
-    let before: Vec<f64> = first_three.iter().map(gossip_heard).collect::<Result<_, _>>()?;
+    let before: Vec<f64> = first_three
+        .iter()
+        .map(gossip_heard)
+        .collect::<Result<_, _>>()?;
     for node in scene.lab.nodes() {
-        node.machine().command("nft").arg("delete table inet no_gossip").succeed()?;
+        node.machine()
+            .command("nft")
+            .arg("delete table inet no_gossip")
+            .succeed()?;
     }
     for (node, before) in first_three.iter().zip(before) {
-        scene.lab.wait_for(&format!("gossip to come back on {}", node.name()), PATIENCE, || {
-            gossip_heard(node).is_ok_and(|now| now > before + 5.0)
-        })?;
+        scene.lab.wait_for(
+            &format!("gossip to come back on {}", node.name()),
+            PATIENCE,
+            || gossip_heard(node).is_ok_and(|now| now > before + 5.0),
+        )?;
     }
     scene.node("ha4")?.start()?;
     await_all(&scene.lab, scene.lab.nodes())?;
@@ -160,9 +204,15 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
 fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
     let scene = start_first(5, by_one_seed(sandbox, 5))?;
     let (ones, others) = scene.lab.nodes().split_at(3);
-    let cut_off = |cut_off: bool| others.iter().try_for_each(|node| node.machine().cut_off(cut_off));
+    let cut_off = |cut_off: bool| {
+        others
+            .iter()
+            .try_for_each(|node| node.machine().cut_off(cut_off))
+    };
     let view = |node: &Node, web: &str, of: &str| -> Option<String> {
-        scene::backend(node, web).ok()?["views"][of].as_str().map(str::to_owned)
+        scene::backend(node, web).ok()?["views"][of]
+            .as_str()
+            .map(str::to_owned)
     };
     // Changes that only one side of the partition can see.
     let lessons = [("ha3", "web2"), ("ha2", "web2")];
@@ -181,18 +231,22 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
         }
         // With `quorum = "none"` each side has a holder.
         for node in others {
-            scene.lab.wait_for("a holder beyond the cut", PATIENCE, || {
-                holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
-            })?;
+            scene
+                .lab
+                .wait_for("a holder beyond the cut", PATIENCE, || {
+                    holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
+                })?;
         }
         for node in ones {
             assert_eq!(holder(node).as_deref(), Some("ha1"), "{}", node.name());
         }
         for node in others {
             for beyond in others {
-                scene.lab.wait_for("gossip to go on beyond the cut", PATIENCE, || {
-                    view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
-                })?;
+                scene
+                    .lab
+                    .wait_for("gossip to go on beyond the cut", PATIENCE, || {
+                        view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
+                    })?;
             }
         }
         // Long enough for gossip to mark the other side as dead.
@@ -206,7 +260,11 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
         for node in scene.lab.nodes() {
             for seen_by in scene.lab.nodes() {
                 let what = format!("{} to hear what {} sees", node.name(), seen_by.name());
-                let web2 = if seen_by.name() == learner { "down" } else { "up" };
+                let web2 = if seen_by.name() == learner {
+                    "down"
+                } else {
+                    "up"
+                };
                 scene.lab.wait_for(&what, PATIENCE, || {
                     view(node, "web1", seen_by.name()).is_some_and(|view| view == "up")
                         && view(node, "web2", seen_by.name()).is_some_and(|view| view == web2)
@@ -241,17 +299,30 @@ fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcom
     let (older, younger) = (scene.node("ha3")?, scene.node("ha4")?);
     let before = older.daemon()?;
     younger.start_with(|command| {
-        command.args(["run", "--node", "ha3", "--config"]).arg(younger.config());
+        command
+            .args(["run", "--node", "ha3", "--config"])
+            .arg(younger.config());
     })?;
     let began = Instant::now();
-    assert_eq!(younger.wait_exit(PATIENCE)?.code(), Some(2), "the host won't have it");
+    assert_eq!(
+        younger.wait_exit(PATIENCE)?.code(),
+        Some(2),
+        "the host won't have it"
+    );
     eprintln!("the younger gave up after {:?}", began.elapsed());
-    scene.lab.wait_for("the reason to be in the log", PATIENCE, || {
-        let said = younger.log_text();
-        said.contains("error: another node at 192.168.56.23 has the same name") && said.contains("hint: ")
-    })?;
+    scene
+        .lab
+        .wait_for("the reason to be in the log", PATIENCE, || {
+            let said = younger.log_text();
+            said.contains("error: another node at 192.168.56.23 has the same name")
+                && said.contains("hint: ")
+        })?;
     assert_eq!(older.daemon()?, before, "the older goes on");
-    assert!(older.log_text().contains("peer.name_taken"), "{}", older.log_text());
+    assert!(
+        older.log_text().contains("peer.name_taken"),
+        "{}",
+        older.log_text()
+    );
     let first_three = &scene.lab.nodes()[..3];
     await_all(&scene.lab, first_three)?;
     scene.await_home()?;

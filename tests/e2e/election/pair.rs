@@ -25,17 +25,36 @@ fn the_first_node_holds_the_vip_at_priority_103(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let vip = &ha1.status()?["vips"][0];
-    assert_eq!((&vip["state"], &vip["holder"]), (&"active".into(), &"ha1".into()), "{vip}");
-    assert_eq!((&vip["base_priority"], &vip["effective_priority"]), (&101.into(), &103.into()), "{vip}");
+    assert_eq!(
+        (&vip["state"], &vip["holder"]),
+        (&"active".into(), &"ha1".into()),
+        "{vip}"
+    );
+    assert_eq!(
+        (&vip["base_priority"], &vip["effective_priority"]),
+        (&101.into(), &103.into()),
+        "{vip}"
+    );
     let series = |kind: &str| format!("chinthe_vip_priority{{vip=\"vi_1\",kind=\"{kind}\"}}");
     assert_eq!(ha1.metric(&series("base"))?, Some(101.0));
     assert_eq!(ha1.metric(&series("effective"))?, Some(103.0));
     assert_eq!(ha2.metric(&series("effective"))?, Some(102.0));
     let weights = ha1.metrics()?;
-    let weights: Vec<&str> = weights.lines().filter(|l| l.starts_with("chinthe_vip_track_weight{")).collect();
-    assert!(weights.len() == 1 && weights[0].ends_with(" 2"), "{weights:?}");
+    let weights: Vec<&str> = weights
+        .lines()
+        .filter(|l| l.starts_with("chinthe_vip_track_weight{"))
+        .collect();
+    assert!(
+        weights.len() == 1 && weights[0].ends_with(" 2"),
+        "{weights:?}"
+    );
     for (node, active) in [(ha1, 1.0), (ha2, 0.0)] {
-        assert_eq!(node.metric("chinthe_vip_active{vip=\"vi_1\"}")?, Some(active), "{}", node.name());
+        assert_eq!(
+            node.metric("chinthe_vip_active{vip=\"vi_1\"}")?,
+            Some(active),
+            "{}",
+            node.name()
+        );
         assert_eq!(
             node.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?,
             Some(active),
@@ -61,7 +80,9 @@ fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     for name in ["web1", "web2"] {
         lab.wait_for("the backends to be up", PATIENCE, || {
             backend(ha1, name).is_ok_and(|b| b["health"] == "up")
@@ -71,10 +92,15 @@ fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
     for _ in 0..100 {
         *answers.entry(ask(&lab)?).or_default() += 1;
     }
-    assert_eq!(answers, BTreeMap::from([("web1".into(), 50), ("web2".into(), 50)]));
+    assert_eq!(
+        answers,
+        BTreeMap::from([("web1".into(), 50), ("web2".into(), 50)])
+    );
     lab.wait_for("the counters to say so", PATIENCE, || {
         ["web1", "web2"].into_iter().all(|name| {
-            let series = format!("chinthe_backend_connections_total{{service=\"myweb\",backend=\"{name}\"}}");
+            let series = format!(
+                "chinthe_backend_connections_total{{service=\"myweb\",backend=\"{name}\"}}"
+            );
             ha1.metric(&series).is_ok_and(|value| value == Some(50.0))
         })
     })?;
@@ -90,7 +116,9 @@ fn ask(lab: &Lab) -> Result<String, Box<dyn std::error::Error>> {
         stream.read_to_string(&mut answer)?;
         Ok(answer)
     })?;
-    let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.trim().to_owned());
+    let body = answer
+        .split_once("\r\n\r\n")
+        .map(|(_, body)| body.trim().to_owned());
     Ok(body.ok_or_else(|| io::Error::other(answer))?)
 }
 
@@ -98,30 +126,53 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     // A node becomes a candidate after it has received its peers' state.
     let seen_ready = |status: &serde_json::Value| {
-        let candidates = status["vips"][0]["candidates"].as_array().cloned().unwrap_or_default();
-        candidates.len() == 2 && candidates.iter().all(|candidate| candidate["eligible"] == true)
+        let candidates = status["vips"][0]["candidates"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        candidates.len() == 2
+            && candidates
+                .iter()
+                .all(|candidate| candidate["eligible"] == true)
     };
     for node in scene.lab.nodes() {
         let name = node.name();
-        scene.lab.wait_for(&format!("{name} to see both nodes ready"), PATIENCE, || {
-            node.status().is_ok_and(|status| seen_ready(&status))
-        })?;
-        scene.lab.wait_for(&format!("{name} to see both members alive"), PATIENCE, || {
-            node.status().is_ok_and(|status| {
-                let members = status["members"].as_array().cloned().unwrap_or_default();
-                members.len() == 2 && members.iter().all(|member| member["state"] == "alive")
-            })
-        })?;
-        assert_eq!(node.metric("chinthe_cluster_members{state=\"alive\"}")?, Some(2.0), "{name}");
+        scene
+            .lab
+            .wait_for(&format!("{name} to see both nodes ready"), PATIENCE, || {
+                node.status().is_ok_and(|status| seen_ready(&status))
+            })?;
+        scene.lab.wait_for(
+            &format!("{name} to see both members alive"),
+            PATIENCE,
+            || {
+                node.status().is_ok_and(|status| {
+                    let members = status["members"].as_array().cloned().unwrap_or_default();
+                    members.len() == 2 && members.iter().all(|member| member["state"] == "alive")
+                })
+            },
+        )?;
+        assert_eq!(
+            node.metric("chinthe_cluster_members{state=\"alive\"}")?,
+            Some(2.0),
+            "{name}"
+        );
         assert_eq!(holder(node).as_deref(), Some("ha1"), "{name}");
         let status = node.status()?;
-        assert_eq!((&status["cluster"], &status["node"]), (&"myweb".into(), &name.into()));
+        assert_eq!(
+            (&status["cluster"], &status["node"]),
+            (&"myweb".into(), &name.into())
+        );
         let [one, other] = [0, 1].map(|member| status["members"][member]["config"].clone());
         assert!(one.is_string() && one == other, "{status}");
         assert!(seen_ready(&status), "{status}");
         for web in ["web1", "web2"] {
             let backend = backend(node, web)?;
-            assert_eq!((&backend["health"], &backend["admin"]), (&"up".into(), &"ready".into()), "{backend}");
+            assert_eq!(
+                (&backend["health"], &backend["admin"]),
+                (&"up".into(), &"ready".into()),
+                "{backend}"
+            );
         }
     }
     let terms: Vec<_> = scene
@@ -138,17 +189,29 @@ fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     for node in [ha1, ha2] {
-        scene.lab.wait_for("the node to be ready", PATIENCE, || is_ready(node))?;
+        scene
+            .lab
+            .wait_for("the node to be ready", PATIENCE, || is_ready(node))?;
         for path in ["/livez", "/readyz"] {
             assert_eq!(node.get(path)?, "ok\n");
         }
         let verbose = node.get("/readyz?verbose")?;
-        assert!(verbose.ends_with("ready\n") && !verbose.contains("[-]"), "{verbose}");
+        assert!(
+            verbose.ends_with("ready\n") && !verbose.contains("[-]"),
+            "{verbose}"
+        );
         assert_eq!(node.metric("chinthe_ready")?, Some(1.0));
     }
     assert_eq!(ha1.get("/active?vip=vi_1")?, "active\n");
-    let refused = ha2.get("/active?vip=vi_1").err().map(|e| e.to_string()).unwrap_or_default();
-    assert!(refused.contains("status 503") && refused.contains("backup"), "{refused}");
+    let refused = ha2
+        .get("/active?vip=vi_1")
+        .err()
+        .map(|e| e.to_string())
+        .unwrap_or_default();
+    assert!(
+        refused.contains("status 503") && refused.contains("backup"),
+        "{refused}"
+    );
     Ok(())
 }
 
@@ -190,16 +253,23 @@ fn every_metric_is_there_from_the_start(sandbox: Sandbox) -> Outcome {
         "chinthe_peer_messages_rejected_total{channel=\"advertisement\",reason=\"key\"} 0",
         "process_resident_memory_bytes ",
     ] {
-        assert!(text.lines().any(|line| shows(line, series)), "{series} is missing in:\n{text}");
+        assert!(
+            text.lines().any(|line| shows(line, series)),
+            "{series} is missing in:\n{text}"
+        );
     }
     Ok(())
 }
 
 /// Whether a line of the text has this series. The order of labels doesn't matter.
 fn shows(line: &str, series: &str) -> bool {
-    let parts = |text: &str| -> Vec<String> { text.split(['{', ',', '}']).map(str::to_owned).collect() };
+    let parts =
+        |text: &str| -> Vec<String> { text.split(['{', ',', '}']).map(str::to_owned).collect() };
     let (has, wanted) = (parts(line), parts(series));
-    line.starts_with(&wanted[0]) && wanted.iter().all(|part| has.iter().any(|one| one.starts_with(part)))
+    line.starts_with(&wanted[0])
+        && wanted
+            .iter()
+            .all(|part| has.iter().any(|one| one.starts_with(part)))
 }
 
 fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
@@ -207,20 +277,33 @@ fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
     let ha2 = scene.node("ha2")?;
     let mut said = String::new();
     scene.lab.wait_for("status 0", PATIENCE, || {
-        let Ok(output) = ha2.command().arg("status").output() else { return false };
+        let Ok(output) = ha2.command().arg("status").output() else {
+            return false;
+        };
         said = String::from_utf8_lossy(&output.stdout).into_owned();
         output.status.code() == Some(0)
     })?;
-    for word in ["vi_1", "ha1", "ha2", "myweb", "web1", "web2", "192.168.56.69", "103"] {
+    for word in [
+        "vi_1",
+        "ha1",
+        "ha2",
+        "myweb",
+        "web1",
+        "web2",
+        "192.168.56.69",
+        "103",
+    ] {
         assert!(said.contains(word), "{word} is missing in:\n{said}");
     }
     let json = ha2.command().args(["status", "--json"]).succeed()?;
     let json: serde_json::Value = serde_json::from_str(&json)?;
     assert_eq!(json["vips"][0]["holder"], "ha1");
     scene.node("ha1")?.power_off()?;
-    scene.lab.wait_for("status 3 of a cluster that misses a node", PATIENCE, || {
-        ha2.command().arg("status").exit_with(&[3]).is_ok()
-    })?;
+    scene
+        .lab
+        .wait_for("status 3 of a cluster that misses a node", PATIENCE, || {
+            ha2.command().arg("status").exit_with(&[3]).is_ok()
+        })?;
     Ok(())
 }
 

@@ -43,7 +43,9 @@ backend = [{ name = 'web1', address = '192.168.56.11:53' }]
 
 /// Starts two nodes, and waits until the backup has checked all services.
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::post(sandbox).config(ConfigSource::Text([POST, SERVICES].concat())).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text([POST, SERVICES].concat()))
+        .start()?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("three path checks", PATIENCE, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
@@ -52,16 +54,24 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
     Ok(lab)
 }
 
-fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(sandbox: Sandbox) -> Outcome {
+fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = Scene::watch(start(sandbox)?)?;
     let ha2 = scene.node("ha2")?;
-    scene.lab.wait_for("`explain` to show the check", PATIENCE, || {
-        ha2.command()
-            .args(["explain", "vi_1"])
-            .succeed()
-            .is_ok_and(|text| text.contains("path check succeeds from ha2"))
-    })?;
-    drop_packets(scene.lab.machine("ha1")?, "input", "tcp dport 80 tcp flags syn")?;
+    scene
+        .lab
+        .wait_for("`explain` to show the check", PATIENCE, || {
+            ha2.command()
+                .args(["explain", "vi_1"])
+                .succeed()
+                .is_ok_and(|text| text.contains("path check succeeds from ha2"))
+        })?;
+    drop_packets(
+        scene.lab.machine("ha1")?,
+        "input",
+        "tcp dport 80 tcp flags syn",
+    )?;
     scene.await_holder("ha2", PATIENCE)?;
     for node in ["ha1", "ha2"] {
         await_problem(
@@ -70,10 +80,23 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(sand
             "path_fails",
             &["`ha2` can't reach `myweb` on `ha1` (192.168.56.21:80)"],
         )?;
-        await_problem(&scene.lab, node, "path_fails", &["firewall of `ha1`", "`fault drops`", "80/tcp"])?;
+        await_problem(
+            &scene.lab,
+            node,
+            "path_fails",
+            &["firewall of `ha1`", "`fault drops`", "80/tcp"],
+        )?;
     }
-    await_listed(&scene.lab, "ha2", "path_avoided", &["`vi_1` does not return to `ha1`"])?;
-    assert!(ha2.log_text().contains("can't reach `myweb` through `vi_1` (192.168.56.69:80) on `ha1`"));
+    await_listed(
+        &scene.lab,
+        "ha2",
+        "path_avoided",
+        &["`vi_1` does not return to `ha1`"],
+    )?;
+    assert!(
+        ha2.log_text()
+            .contains("can't reach `myweb` through `vi_1` (192.168.56.69:80) on `ha1`")
+    );
     accept_packets(scene.lab.machine("ha1")?)?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -82,17 +105,39 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(sand
 
 fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: Sandbox) -> Outcome {
     let scene = Scene::watch(start(sandbox)?)?;
-    let holds = || scene.node("ha2").map(|node| node.log_text().matches("vip.acquired").count());
+    let holds = || {
+        scene
+            .node("ha2")
+            .map(|node| node.log_text().matches("vip.acquired").count())
+    };
     let before = holds()?;
     for node in scene.lab.nodes() {
-        drop_packets(node.machine(), "input", "ip saddr { 192.168.56.21, 192.168.56.22 } tcp dport 80")?;
+        drop_packets(
+            node.machine(),
+            "input",
+            "ip saddr { 192.168.56.21, 192.168.56.22 } tcp dport 80",
+        )?;
     }
-    // Through the VIP the clients outweigh the checks. At the nodes' own addresses, all nodes are alike.
+    // Through the VIP the clients outweigh the checks. At the nodes' own addresses, all nodes are
+    // alike.
     for address in ["192.168.56.69:80", "192.168.56.21:80", "192.168.56.22:80"] {
-        await_listed(&scene.lab, "ha1", "path_check_blocked", &["`myweb`", address])?;
+        await_listed(
+            &scene.lab,
+            "ha1",
+            "path_check_blocked",
+            &["`myweb`", address],
+        )?;
     }
-    let is_well = || scene.lab.nodes().iter().all(|node| node.command().arg("status").succeed().is_ok());
-    scene.lab.wait_for("a status that is well", PATIENCE, is_well)?;
+    let is_well = || {
+        scene
+            .lab
+            .nodes()
+            .iter()
+            .all(|node| node.command().arg("status").succeed().is_ok())
+    };
+    scene
+        .lab
+        .wait_for("a status that is well", PATIENCE, is_well)?;
     assert_eq!(holds()?, before);
     Ok(())
 }
@@ -102,36 +147,72 @@ fn a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_of
 ) -> Outcome {
     let lab = start(sandbox)?;
     let moves = || -> f64 {
-        let of =
-            |node| sum(node, "chinthe_vip_transitions_total", &["cause=\"path_failed\""]).unwrap_or(f64::NAN);
+        let of = |node| {
+            sum(
+                node,
+                "chinthe_vip_transitions_total",
+                &["cause=\"path_failed\""],
+            )
+            .unwrap_or(f64::NAN)
+        };
         lab.nodes().iter().map(of).sum()
     };
-    lab.nodes().iter().try_for_each(|node| drop_packets(node.machine(), "forward", ""))?;
+    lab.nodes()
+        .iter()
+        .try_for_each(|node| drop_packets(node.machine(), "forward", ""))?;
     for node in ["ha1", "ha2"] {
-        await_problem(&lab, node, "path_fails", &["`ha1` can't reach `direct` through `vi_1`", "on `ha2`"])?;
+        await_problem(
+            &lab,
+            node,
+            "path_fails",
+            &["`ha1` can't reach `direct` through `vi_1`", "on `ha2`"],
+        )?;
     }
     // A holder waits half a second before a hand-over.
     assert!(!holds_within(Duration::from_secs(2), || moves() > 1.5));
-    assert_eq!(lab.node("ha1")?.metric("chinthe_vip_path_up{vip=\"vi_1\",service=\"direct\"}")?, Some(0.0));
+    assert_eq!(
+        lab.node("ha1")?
+            .metric("chinthe_vip_path_up{vip=\"vi_1\",service=\"direct\"}")?,
+        Some(0.0)
+    );
     for node in lab.nodes() {
         fs::write(
             node.config(),
-            fs::read_to_string(node.config())?.replace("forward =", "path_check = false\nforward ="),
+            fs::read_to_string(node.config())?
+                .replace("forward =", "path_check = false\nforward ="),
         )?;
     }
-    lab.node("ha1")?.command().args(["reload", "--cluster"]).succeed()?;
+    lab.node("ha1")?
+        .command()
+        .args(["reload", "--cluster"])
+        .succeed()?;
     // No check has shown that ha1 can serve, so it is no good spare until an operator tries it.
-    await_problem(&lab, "ha1", "path_avoided", &["`vi_1` does not return to `ha1`"])?;
-    lab.node("ha1")?.command().args(["move", "vi_1", "ha1"]).succeed()?;
+    await_problem(
+        &lab,
+        "ha1",
+        "path_avoided",
+        &["`vi_1` does not return to `ha1`"],
+    )?;
+    lab.node("ha1")?
+        .command()
+        .args(["move", "vi_1", "ha1"])
+        .succeed()?;
     await_none(&lab, &["ha1", "ha2"])
 }
 
-fn a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named(sandbox: Sandbox) -> Outcome {
+fn a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = start(sandbox)?;
     drop_packets(lab.machine("ha2")?, "input", "udp dport 53")?;
     drop_packets(lab.machine("web2")?, "input", &format!("ip saddr {VIP}"))?;
     for node in ["ha1", "ha2"] {
-        await_problem(&lab, node, "path_fails", &["`ha1` can't reach `dns` on `ha2` (192.168.56.22:53)"])?;
+        await_problem(
+            &lab,
+            node,
+            "path_fails",
+            &["`ha1` can't reach `dns` on `ha2` (192.168.56.22:53)"],
+        )?;
         await_problem(
             &lab,
             node,
@@ -140,7 +221,9 @@ fn a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named(sa
         )?;
     }
     assert_eq!(scene::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
-    ["ha2", "web2"].into_iter().try_for_each(|name| accept_packets(lab.machine(name)?))?;
+    ["ha2", "web2"]
+        .into_iter()
+        .try_for_each(|name| accept_packets(lab.machine(name)?))?;
     await_none(&lab, &["ha1", "ha2"])
 }
 
@@ -152,7 +235,10 @@ fn a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays(sandbox: San
             &lab,
             node,
             "path_fails",
-            &["`direct` through `vi_1`", "on `ha1`: a part of the attempts"],
+            &[
+                "`direct` through `vi_1`",
+                "on `ha1`: a part of the attempts",
+            ],
         )?;
     }
     accept_packets(lab.machine("ha1")?)?;
@@ -161,10 +247,14 @@ fn a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays(sandbox: San
     Ok(())
 }
 
-fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(sandbox: Sandbox) -> Outcome {
+fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(
+    sandbox: Sandbox,
+) -> Outcome {
     let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
-    let lab = scene::post(sandbox).config(ConfigSource::Text([POST, service].concat())).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text([POST, service].concat()))
+        .start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
     await_problem(
@@ -180,42 +270,80 @@ fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(sandbox: 
 fn an_old_holder_with_open_connections_checks_the_new_one(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
-    let _open = lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    let _open = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((VIP, 80)))?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    drop_packets(lab.machine("ha2")?, "input", &format!("ip daddr {VIP} tcp dport 80"))?;
-    await_problem(&lab, "ha2", "path_fails", &["`ha1` can't reach `myweb` through `vi_1`"])?;
+    drop_packets(
+        lab.machine("ha2")?,
+        "input",
+        &format!("ip daddr {VIP} tcp dport 80"),
+    )?;
+    await_problem(
+        &lab,
+        "ha2",
+        "path_fails",
+        &["`ha1` can't reach `myweb` through `vi_1`"],
+    )?;
     accept_packets(lab.machine("ha2")?)?;
     await_none(&lab, &["ha1", "ha2"])?;
-    assert_eq!(ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")?, Some(1.0));
+    assert_eq!(
+        ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")?,
+        Some(1.0)
+    );
     Ok(())
 }
 
 fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let (began, interval) = (Instant::now(), Duration::from_millis(400));
-    let mut client = lab.client(ClientPlan { target: (VIP, 81).into(), interval, timeout: PATIENCE })?;
+    let mut client = lab.client(ClientPlan {
+        target: (VIP, 81).into(),
+        interval,
+        timeout: PATIENCE,
+    })?;
     lab.wait_for("ten answers", PATIENCE, || client.total().answered() >= 10)?;
     client.finish();
-    let backends: Vec<_> = client.exchanges(began).into_iter().map(|exchange| exchange.outcome).collect();
-    assert!(backends.windows(2).all(|pair| pair[0] != pair[1]), "{backends:?}");
+    let backends: Vec<_> = client
+        .exchanges(began)
+        .into_iter()
+        .map(|exchange| exchange.outcome)
+        .collect();
+    assert!(
+        backends.windows(2).all(|pair| pair[0] != pair[1]),
+        "{backends:?}"
+    );
     for node in lab.nodes() {
         for service in ["service=\"myweb\"", "service=\"dns\""] {
-            assert_eq!(sum(node, "chinthe_service_connections_total", &[service])? as u64, 0, "{service}");
+            assert_eq!(
+                sum(node, "chinthe_service_connections_total", &[service])? as u64,
+                0,
+                "{service}"
+            );
         }
     }
     let counted = || sum(&lab.nodes()[0], "chinthe_service_connections_total", &[]).ok();
-    Ok(lab.wait_for("the client's connections to be counted", PATIENCE, || {
-        counted() == Some(client.total().answered() as f64)
-    })?)
+    Ok(
+        lab.wait_for("the client's connections to be counted", PATIENCE, || {
+            counted() == Some(client.total().answered() as f64)
+        })?,
+    )
 }
 
-fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(sandbox: Sandbox) -> Outcome {
+fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = start(sandbox)?;
-    let processes =
-        || lab.nodes().iter().flat_map(|node| ["guard", "forwarder"].map(|role| node.processes(role)));
+    let processes = || {
+        lab.nodes()
+            .iter()
+            .flat_map(|node| ["guard", "forwarder"].map(|role| node.processes(role)))
+    };
     let hung: Vec<_> = processes().flatten().collect();
     assert_eq!(hung.len(), 4);
-    hung.iter().try_for_each(|process| kill_process(*process, Signal::STOP))?;
+    hung.iter()
+        .try_for_each(|process| kill_process(*process, Signal::STOP))?;
     lab.wait_for("new processes", PATIENCE, || {
         processes().all(|ids| matches!(ids[..], [id] if !hung.contains(&id)))
     })?;

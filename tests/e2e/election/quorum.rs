@@ -27,14 +27,22 @@ const MAJORITY: &str = "quorum = \"majority\"\nexpected_nodes = 3\n";
 fn start(sandbox: Sandbox, more: &str) -> Result<Scene, LabError> {
     let seeds = [SEED, "192.168.56.22", "192.168.56.23"];
     let text = file(&seeds, "500ms", &format!("{MAJORITY}{more}"));
-    Scene::of(scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)))
+    Scene::of(
+        scene::post(sandbox)
+            .nodes(3)
+            .config(ConfigSource::Text(text)),
+    )
 }
 
 /// Drops all unicast packets between ha1 and the other nodes, or restores them.
 fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
     for other in ["ha2", "ha3"] {
         for (from, to) in [("ha1", other), (other, "ha1")] {
-            if cut { lab.cut(from, to)? } else { lab.heal(from, to)? }
+            if cut {
+                lab.cut(from, to)?
+            } else {
+                lab.heal(from, to)?
+            }
         }
     }
     Ok(())
@@ -42,16 +50,25 @@ fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
 
 fn each_failure_of_the_holder_moves_the_vip_once(sandbox: Sandbox) -> Outcome {
     // Only after a power-off do the others wait until their grants have expired.
-    let scene = start(sandbox, &format!("hang_timeout = '{}s'\n", LONG_HANG_TIMEOUT.as_secs()))?;
+    let scene = start(
+        sandbox,
+        &format!("hang_timeout = '{}s'\n", LONG_HANG_TIMEOUT.as_secs()),
+    )?;
     let status = scene.node("ha1")?.status()?;
     assert_eq!(status["quorum"], "majority", "{status}");
     assert_eq!(status["majority"]["needed"], 2, "{status}");
-    let granted = status["vips"][0]["grants"]["granted_by"].as_array().map_or(0, Vec::len);
+    let granted = status["vips"][0]["grants"]["granted_by"]
+        .as_array()
+        .map_or(0, Vec::len);
     assert!(granted >= 2, "{status}");
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.node("ha1")?.terminate()
+    })?;
     scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        lab.node("ha1")?.kill9_daemon()
+    })?;
     scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
@@ -65,13 +82,18 @@ fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sa
     scene.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
     assert!(!has_vip(ha1.machine()));
     scene.lab.wait_for("ha1 to say why", PATIENCE, || {
-        ha1.log_text().contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
+        ha1.log_text()
+            .contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
     })?;
     // Beacons still arrive, so ha1 knows the holder, but it gets no grants.
-    scene.lab.wait_for("ha1 to say that it doesn't hold it", PATIENCE, || {
-        holder(ha1).is_none_or(|name| name != "ha1")
-            && ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}").is_ok_and(|grants| grants < Some(2.0))
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to say that it doesn't hold it", PATIENCE, || {
+            holder(ha1).is_none_or(|name| name != "ha1")
+                && ha1
+                    .metric("chinthe_vip_grants{vip=\"vi_1\"}")
+                    .is_ok_and(|grants| grants < Some(2.0))
+        })?;
     scene.moves_to("ha1", |lab| cut_ha1_off(lab, false))?;
     scene.assert_one_answerer();
     Ok(())
@@ -83,16 +105,27 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
     scene.node("ha2")?.power_off()?;
     scene.await_holder("ha1", PATIENCE)?;
     scene.node("ha3")?.power_off()?;
-    scene.lab.wait_for("the last node to let go", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene
+        .lab
+        .wait_for("the last node to let go", PATIENCE, || {
+            !has_vip(ha1.machine())
+        })?;
     scene.lab.wait_for("status to say so", PATIENCE, || {
         let output = ha1.command().arg("status").exit_with(&[3]);
         output.is_ok_and(|text| {
-            text.contains("degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP")
-                && text.contains("degraded: no node holds `vi_1`")
+            text.contains(
+                "degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP",
+            ) && text.contains("degraded: no node holds `vi_1`")
         })
     })?;
-    assert_eq!(ha1.metric("chinthe_quorum_nodes{kind=\"present\"}")?, Some(1.0));
-    assert_eq!(ha1.metric("chinthe_quorum_nodes{kind=\"needed\"}")?, Some(2.0));
+    assert_eq!(
+        ha1.metric("chinthe_quorum_nodes{kind=\"present\"}")?,
+        Some(1.0)
+    );
+    assert_eq!(
+        ha1.metric("chinthe_quorum_nodes{kind=\"needed\"}")?,
+        Some(2.0)
+    );
     assert!(!has_vip(ha1.machine()), "it stays so");
     scene.node("ha3")?.power_on()?;
     scene.await_holder("ha1", PATIENCE)?;
@@ -111,11 +144,18 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let ha2 = scene.node("ha2")?;
     let status = ha2.status()?;
-    assert_eq!(status["vips"][0]["grants"]["granted_by"], serde_json::json!(["ha2", "ha3"]), "{status}");
+    assert_eq!(
+        status["vips"][0]["grants"]["granted_by"],
+        serde_json::json!(["ha2", "ha3"]),
+        "{status}"
+    );
     ha2.power_off()?;
-    scene.lab.wait_for("the witness to be alone", PATIENCE, || {
-        ha3.status().is_ok_and(|status| status["majority"]["present"] == 1)
-    })?;
+    scene
+        .lab
+        .wait_for("the witness to be alone", PATIENCE, || {
+            ha3.status()
+                .is_ok_and(|status| status["majority"]["present"] == 1)
+        })?;
     assert!(!has_vip(ha3.machine()));
     ha1.power_on()?;
     scene.await_holder("ha1", PATIENCE)?;
@@ -125,7 +165,9 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
 
 fn a_daemon_killed_with_its_guard_is_waited_for(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "")?;
-    scene.moves_within(LEASE + Duration::from_secs(1), "ha2", |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_within(LEASE + Duration::from_secs(1), "ha2", |lab| {
+        lab.node("ha1")?.kill9_both()
+    })?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -136,11 +178,18 @@ fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, &line("250ms"))?;
     let ha1 = scene.node("ha1")?;
     let (original, term) = (reload::file(ha1)?, reload::term(ha1)?);
-    for order in [["ha1", "ha2", "ha3"], ["ha3", "ha2", "ha1"], ["ha2", "ha1", "ha3"]] {
+    for order in [
+        ["ha1", "ha2", "ha3"],
+        ["ha3", "ha2", "ha1"],
+        ["ha2", "ha1", "ha3"],
+    ] {
         for timeout in ["10s", "250ms"] {
             for name in order {
                 let since = Instant::now();
-                reload::change(scene.node(name)?, &reload::with(&original, &line("250ms"), &line(timeout)))?;
+                reload::change(
+                    scene.node(name)?,
+                    &reload::with(&original, &line("250ms"), &line(timeout)),
+                )?;
                 reload::answers(&scene, since, 40)?;
                 assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");
             }

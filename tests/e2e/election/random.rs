@@ -1,4 +1,5 @@
-//! Random operator commands and faults in pairs, on three to five nodes. A seed determines the cluster and all steps.
+//! Random operator commands and faults in pairs, on three to five nodes. A seed determines the
+//! cluster and all steps.
 //!
 //! A step begins one or two [`ACTIONS`] and ends them again. Then it checks:
 //!
@@ -40,9 +41,12 @@ use crate::support::reload::{INSTALLED, install};
 use crate::support::scene::{self, CHINTHE, PATIENCE, VIP};
 use crate::support::servers::run;
 
-pub(super) const TESTS: &[Test] = &[test_fn!(the_cluster_recovers_from_commands_and_faults_in_pairs)
-    .heavy()
-    .within(Duration::from_secs(900))];
+pub(super) const TESTS: &[Test] =
+    &[
+        test_fn!(the_cluster_recovers_from_commands_and_faults_in_pairs)
+            .heavy()
+            .within(Duration::from_secs(900)),
+    ];
 
 /// The time between two numbers on an open connection.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -51,7 +55,8 @@ const SEED: u64 = 3;
 const STEPS: usize = 8;
 const PATH_STEPS: usize = 1;
 
-/// What can happen to a node: name, kind, beginning, and end. A new row changes the steps of every seed.
+/// What can happen to a node: name, kind, beginning, and end. A new row changes the steps of every
+/// seed.
 #[rustfmt::skip]
 #[allow(clippy::redundant_closure_for_method_calls, reason = "a method is not general enough over the lifetime of `Cluster`")]
 const ACTIONS: &[Action] = &[
@@ -94,9 +99,11 @@ const THAW: Effect = |_, node| signal(node, &ROLES, Signal::CONT);
 enum Kind {
     /// An operator's command. It costs no request.
     Command,
-    /// A command that needs all nodes. It is the first action of its step, and finishes before the second one begins.
+    /// A command that needs all nodes. It is the first action of its step, and finishes before the
+    /// second one begins.
     Leading,
-    /// A planned stop and a start. A fault in the same step hits the same node, so that a majority remains.
+    /// A planned stop and a start. A fault in the same step hits the same node, so that a majority
+    /// remains.
     Restart,
     /// A step has one fault at most.
     Fault,
@@ -108,7 +115,8 @@ const ROLES: [&str; 4] = ["run", "daemon", "guard", "forwarder"];
 const VIPS: [Ipv4Addr; 2] = [VIP, Ipv4Addr::new(192, 168, 56, 70)];
 const THIRD_VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 71);
 
-/// The ports of the services: for short requests and for open connections, each through the proxy and through the kernel.
+/// The ports of the services: for short requests and for open connections, each through the proxy
+/// and through the kernel.
 const PROXY_REQUESTS: u16 = 80;
 const KERNEL_REQUESTS: u16 = 81;
 const PROXY_SESSIONS: u16 = 82;
@@ -136,22 +144,34 @@ fn the_cluster_recovers_from_commands_and_faults_in_pairs(sandbox: Sandbox) -> O
     let settings = Settings::choose(&mut random, seed.is_multiple_of(2));
     eprintln!("seed {seed}: {settings:?}");
     install(CHINTHE)?;
-    let builder = scene::post(sandbox).program(INSTALLED).nodes(settings.nodes).backends(3);
-    let lab = builder.config(ConfigSource::Text(settings.text())).start()?;
+    let builder = scene::post(sandbox)
+        .program(INSTALLED)
+        .nodes(settings.nodes)
+        .backends(3);
+    let lab = builder
+        .config(ConfigSource::Text(settings.text()))
+        .start()?;
     let mut cluster = Cluster::watch(&lab, settings)?;
     for number in 1..=steps {
         let step = Step::choose(&mut random);
-        eprintln!("{} seed {seed}, step {number}: {step}", jiff::Timestamp::now());
+        eprintln!(
+            "{} seed {seed}, step {number}: {step}",
+            jiff::Timestamp::now()
+        );
         cluster.perform(&step).map_err(|error| {
             format!("seed {seed}, step {number} ({step}): {error}\nhint: CHINTHE_SEED={seed} CHINTHE_STEPS={number} repeats it")
         })?;
     }
-    for number in 1..=env::var("CHINTHE_PATH_STEPS").map_or(Ok(PATH_STEPS), |steps| steps.parse())? {
+    for number in
+        1..=env::var("CHINTHE_PATH_STEPS").map_or(Ok(PATH_STEPS), |steps| steps.parse())?
+    {
         cluster
             .break_path(&mut random)
             .map_err(|error| format!("seed {seed}, path step {number}: {error}"))?;
     }
-    Ok(cluster.stop_all().map_err(|error| format!("seed {seed}, at the stop: {error}"))?)
+    Ok(cluster
+        .stop_all()
+        .map_err(|error| format!("seed {seed}, at the stop: {error}"))?)
 }
 
 /// The variable parts of the configuration.
@@ -191,18 +211,32 @@ impl Settings {
 
     fn text(&self) -> String {
         let mut text = String::new();
-        let mut add = |line: fmt::Arguments<'_>| writeln!(text, "{line}").expect("a String has no limit");
-        add(format_args!("[cluster]\nname = 'random'\nsecret_file = '/etc/chinthe/secret'"));
+        let mut add =
+            |line: fmt::Arguments<'_>| writeln!(text, "{line}").expect("a String has no limit");
+        add(format_args!(
+            "[cluster]\nname = 'random'\nsecret_file = '/etc/chinthe/secret'"
+        ));
         add(format_args!("seeds = ['192.168.56.21', '192.168.56.22']"));
         if self.has_majority {
-            add(format_args!("quorum = 'majority'\nexpected_nodes = {}", self.nodes));
+            add(format_args!(
+                "quorum = 'majority'\nexpected_nodes = {}",
+                self.nodes
+            ));
         }
         for node in 1..=self.nodes {
             add(format_args!("nodes.ha{node} = '192.168.56.2{node}'"));
         }
-        add(format_args!("[proxy]\nworkers = {}", 1 + usize::from(self.has_two_workers)));
-        for (number, address) in (1..).zip(VIPS.into_iter().chain(self.has_third_vip.then_some(THIRD_VIP))) {
-            add(format_args!("[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'"));
+        add(format_args!(
+            "[proxy]\nworkers = {}",
+            1 + usize::from(self.has_two_workers)
+        ));
+        for (number, address) in (1..).zip(
+            VIPS.into_iter()
+                .chain(self.has_third_vip.then_some(THIRD_VIP)),
+        ) {
+            add(format_args!(
+                "[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'"
+            ));
             if self.is_all_active() {
                 add(format_args!("active = 'all'"));
             }
@@ -212,9 +246,13 @@ impl Settings {
             }
             // The first VIP of a group decides for the other one.
             if !is_in_group || number == 1 {
-                add(format_args!("priority = {{ ha{number} = 110 }}\npreempt_damping = false"));
+                add(format_args!(
+                    "priority = {{ ha{number} = 110 }}\npreempt_damping = false"
+                ));
             }
-            add(format_args!("track = [{{ service = 'port{PROXY_REQUESTS}', weight = 2 }}]"));
+            add(format_args!(
+                "track = [{{ service = 'port{PROXY_REQUESTS}', weight = 2 }}]"
+            ));
         }
         for (port, backend_port, is_kernel) in [
             (PROXY_REQUESTS, 80, false),
@@ -222,7 +260,9 @@ impl Settings {
             (PROXY_SESSIONS, SESSIONS_PORT, false),
             (KERNEL_SESSIONS, SESSIONS_PORT, true),
         ] {
-            add(format_args!("[[service]]\nname = 'port{port}'\nlisten = ['0.0.0.0:{port}']"));
+            add(format_args!(
+                "[[service]]\nname = 'port{port}'\nlisten = ['0.0.0.0:{port}']"
+            ));
             add(format_args!("check = {{ interval = '1s' }}"));
             if is_kernel && !self.is_all_proxied {
                 add(format_args!("forward = 'kernel'"));
@@ -253,7 +293,10 @@ struct Step {
 impl Step {
     fn choose(random: &mut Random) -> Self {
         let mut pick = |kinds: &[Kind]| {
-            let actions: Vec<&Action> = ACTIONS.iter().filter(|action| kinds.contains(&action.1)).collect();
+            let actions: Vec<&Action> = ACTIONS
+                .iter()
+                .filter(|action| kinds.contains(&action.1))
+                .collect();
             // Mostly the nodes that hold the VIPs.
             (random.pick(&actions), random.pick(&[0, 0, 1, 1, 2]))
         };
@@ -278,15 +321,24 @@ impl Step {
     }
 
     fn has_fault(&self) -> bool {
-        self.actions.iter().any(|(action, _)| action.1 == Kind::Fault)
+        self.actions
+            .iter()
+            .any(|(action, _)| action.1 == Kind::Fault)
     }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let link = format!(", {:?} after its {} ", self.delay, if self.overlaps { "start" } else { "end" });
-        let actions: Vec<String> =
-            self.actions.iter().map(|(action, node)| format!("{} on ha{}", action.0, node + 1)).collect();
+        let link = format!(
+            ", {:?} after its {} ",
+            self.delay,
+            if self.overlaps { "start" } else { "end" }
+        );
+        let actions: Vec<String> = self
+            .actions
+            .iter()
+            .map(|(action, node)| format!("{} on ha{}", action.0, node + 1))
+            .collect();
         write!(f, "{}, for {:?}", actions.join(&link), self.duration)
     }
 }
@@ -313,7 +365,10 @@ impl<'a> Cluster<'a> {
         let cluster = Self {
             lab,
             settings,
-            arp_monitors: VIPS.into_iter().map(|vip| lab.arp_monitor(vip)).collect::<Result<_, _>>()?,
+            arp_monitors: VIPS
+                .into_iter()
+                .map(|vip| lab.arp_monitor(vip))
+                .collect::<Result<_, _>>()?,
             commands: Vec::new(),
             has_failed_command: false,
             stopped: BTreeSet::new(),
@@ -341,9 +396,13 @@ impl<'a> Cluster<'a> {
         pause(step.duration);
 
         // The fault ends first, because a command may wait for its node.
-        let (faults, others): (Vec<_>, Vec<_>) =
-            step.actions.iter().partition(|(action, _)| action.1 == Kind::Fault);
-        faults.into_iter().try_for_each(|&(action, node)| action.3(self, &nodes[node]))?;
+        let (faults, others): (Vec<_>, Vec<_>) = step
+            .actions
+            .iter()
+            .partition(|(action, _)| action.1 == Kind::Fault);
+        faults
+            .into_iter()
+            .try_for_each(|&(action, node)| action.3(self, &nodes[node]))?;
         if !self.stopped.is_empty() {
             // A node that stops waits for its connections.
             self.close_proxied(step)?;
@@ -351,15 +410,24 @@ impl<'a> Cluster<'a> {
         }
         self.await_commands(&[0, 1])?;
         if let Some(node) = nodes.iter().find(|node| node.launcher().is_err()) {
-            return Err(format!("crash: {} has ended: {}", node.name(), node.wait_exit(PATIENCE)?).into());
+            return Err(format!(
+                "crash: {} has ended: {}",
+                node.name(),
+                node.wait_exit(PATIENCE)?
+            )
+            .into());
         }
         if mem::take(&mut self.has_failed_command) {
             // Applies the file of a failed reload, and ends the report of a failed upgrade.
             for node in nodes {
-                eventually("reload", || Ok(node.command().arg("reload").succeed().map(drop)?))?;
+                eventually("reload", || {
+                    Ok(node.command().arg("reload").succeed().map(drop)?)
+                })?;
             }
         }
-        others.into_iter().try_for_each(|&(action, node)| action.3(self, &nodes[node]))?;
+        others
+            .into_iter()
+            .try_for_each(|&(action, node)| action.3(self, &nodes[node]))?;
 
         self.check_service(&clients)?;
         self.close_proxied(step)?;
@@ -412,7 +480,9 @@ impl<'a> Cluster<'a> {
                 check_absent(node, "nft", "list tables", "chinthe")?;
                 check_absent(node, "ip", "-4 route show table all", "254.")?;
                 let mut vips = VIPS.iter().chain([&THIRD_VIP]);
-                vips.try_for_each(|vip| check_absent(node, "ip", "-oneline address", &vip.to_string()))
+                vips.try_for_each(|vip| {
+                    check_absent(node, "ip", "-oneline address", &vip.to_string())
+                })
             })?;
         }
         Ok(())
@@ -421,22 +491,42 @@ impl<'a> Cluster<'a> {
     /// Starts a client for each service on each VIP. Their time limit allows a repeated SYN.
     fn start_clients(&self) -> Result<BTreeMap<SocketAddr, Client>, LabError> {
         let (interval, timeout) = (Duration::from_millis(50), Duration::from_millis(2500));
-        let targets = [PROXY_REQUESTS, KERNEL_REQUESTS].into_iter().flat_map(on_both_vips);
+        let targets = [PROXY_REQUESTS, KERNEL_REQUESTS]
+            .into_iter()
+            .flat_map(on_both_vips);
         targets
-            .map(|target| Ok((target, self.lab.client(ClientPlan { target, interval, timeout })?)))
+            .map(|target| {
+                Ok((
+                    target,
+                    self.lab.client(ClientPlan {
+                        target,
+                        interval,
+                        timeout,
+                    })?,
+                ))
+            })
             .collect()
     }
 
     fn open_sessions(&mut self) -> Outcome {
         let client = self.lab.machine("client")?.namespace();
-        self.lab.nodes().iter().try_for_each(|node| start_local_program(self.lab, node))?;
-        for target in [PROXY_SESSIONS, LOCAL_SESSIONS].into_iter().flat_map(on_both_vips) {
-            // Only the first kind of connection, because the service's timeout would end an idle one.
-            self.proxied.push(client.within(|| Sessions::open_to(&[target], 1, PAUSE))?);
+        self.lab
+            .nodes()
+            .iter()
+            .try_for_each(|node| start_local_program(self.lab, node))?;
+        for target in [PROXY_SESSIONS, LOCAL_SESSIONS]
+            .into_iter()
+            .flat_map(on_both_vips)
+        {
+            // Only the first kind of connection, because the service's timeout would end an idle
+            // one.
+            self.proxied
+                .push(client.within(|| Sessions::open_to(&[target], 1, PAUSE))?);
         }
         if !self.settings.is_all_proxied {
-            self.forwarded
-                .push(client.within(|| Sessions::open_to(&on_both_vips(KERNEL_SESSIONS), 10, PAUSE))?);
+            self.forwarded.push(
+                client.within(|| Sessions::open_to(&on_both_vips(KERNEL_SESSIONS), 10, PAUSE))?,
+            );
         }
         // The guide allows the end of a connection that has only just begun.
         let replicated = Instant::now() + Duration::from_millis(200);
@@ -446,7 +536,9 @@ impl<'a> Cluster<'a> {
                 .chain(&self.forwarded)
                 .all(|sessions| sessions.have_progressed_since(replicated))
         };
-        Ok(self.lab.wait_for("the new connections to work", PATIENCE, have_progressed)?)
+        Ok(self
+            .lab
+            .wait_for("the new connections to work", PATIENCE, have_progressed)?)
     }
 
     fn close_proxied(&mut self, step: &Step) -> Outcome {
@@ -460,7 +552,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn double_answers(&self) -> u64 {
-        self.arp_monitors.iter().map(ArpMonitor::double_answers).sum()
+        self.arp_monitors
+            .iter()
+            .map(ArpMonitor::double_answers)
+            .sum()
     }
 
     /// The checks `status`, `arp` and `served`.
@@ -471,10 +566,18 @@ impl<'a> Cluster<'a> {
             }
             Ok(())
         })?;
-        let backends: BTreeSet<String> = self.settings.backends().map(|web| format!("web{web}")).collect();
+        let backends: BTreeSet<String> = self
+            .settings
+            .backends()
+            .map(|web| format!("web{web}"))
+            .collect();
         eventually("the status is well", || {
             let since = Instant::now();
-            let have_tried = || clients.values().all(|client| client.exchanges(since).len() >= 6);
+            let have_tried = || {
+                clients
+                    .values()
+                    .all(|client| client.exchanges(since).len() >= 6)
+            };
             self.lab.wait_for("the clients", PATIENCE, have_tried)?;
             for (vip, monitor) in VIPS.iter().zip(&self.arp_monitors) {
                 let answerers = monitor.answerers(since);
@@ -484,8 +587,10 @@ impl<'a> Cluster<'a> {
             }
             for port in [PROXY_REQUESTS, KERNEL_REQUESTS] {
                 let tallies = on_both_vips(port).map(|target| clients[&target].tally(since));
-                let answering: BTreeSet<_> =
-                    tallies.iter().flat_map(|tally| tally.answers.keys().cloned()).collect();
+                let answering: BTreeSet<_> = tallies
+                    .iter()
+                    .flat_map(|tally| tally.answers.keys().cloned())
+                    .collect();
                 if answering != backends || tallies.iter().any(|tally| tally.failed() > 0) {
                     return Err(format!("served: port {port}: {tallies:?}").into());
                 }
@@ -497,23 +602,39 @@ impl<'a> Cluster<'a> {
     /// Starts a command on a node.
     fn spawn(&mut self, node: &Node, words: &[&str]) -> Outcome {
         let mut command = node.command();
-        command.args(words).arg("--config").arg(node.config()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        self.commands.push((format!("`{}` on {}", words.join(" "), node.name()), command.spawn()?));
+        command
+            .args(words)
+            .arg("--config")
+            .arg(node.config())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        self.commands.push((
+            format!("`{}` on {}", words.join(" "), node.name()),
+            command.spawn()?,
+        ));
         Ok(())
     }
 
     fn spawn_everywhere(&mut self, words: &[&str]) -> Outcome {
-        self.lab.nodes().iter().try_for_each(|node| self.spawn(node, words))
+        self.lab
+            .nodes()
+            .iter()
+            .try_for_each(|node| self.spawn(node, words))
     }
 
     /// Waits until the commands have ended, each with one of these exit statuses.
     fn await_commands(&mut self, statuses: &[i32]) -> Outcome {
         for (text, mut child) in self.commands.drain(..) {
-            self.lab.wait_for(&text, 2 * PATIENCE, || !matches!(child.try_wait(), Ok(None)))?;
+            self.lab.wait_for(&text, 2 * PATIENCE, || {
+                !matches!(child.try_wait(), Ok(None))
+            })?;
             let output = child.wait_with_output()?;
             // A power-off kills the commands on its node.
-            let status =
-                if output.status.signal() == Some(libc::SIGKILL) { Some(1) } else { output.status.code() };
+            let status = if output.status.signal() == Some(libc::SIGKILL) {
+                Some(1)
+            } else {
+                output.status.code()
+            };
             if status != Some(0) {
                 eprintln!("{text}: {output:?}");
                 self.has_failed_command = true;
@@ -525,10 +646,14 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Runs a command on every node, until it succeeds there. A node that returns may have an override that the others lack.
+    /// Runs a command on every node, until it succeeds there. A node that returns may have an
+    /// override that the others lack.
     fn insist(&self, words: &[&str]) -> Outcome {
-        let run =
-            |node: &Node| eventually("command", || Ok(node.command().args(words).succeed().map(drop)?));
+        let run = |node: &Node| {
+            eventually("command", || {
+                Ok(node.command().args(words).succeed().map(drop)?)
+            })
+        };
         self.lab.nodes().iter().try_for_each(run)
     }
 
@@ -544,7 +669,8 @@ impl<'a> Cluster<'a> {
         self.spawn(node, &["reload", "--cluster"])
     }
 
-    /// Removes the last service of the kernel, or adds the first one. Its connections can't continue.
+    /// Removes the last service of the kernel, or adds the first one. Its connections can't
+    /// continue.
     fn toggle_forwarding(&mut self, node: &Node) -> Outcome {
         close("survive", mem::take(&mut self.forwarded))?;
         self.toggle(node, |settings| &mut settings.is_all_proxied)
@@ -587,14 +713,27 @@ fn on_both_vips(port: u16) -> [SocketAddr; 2] {
     VIPS.map(|vip| (vip, port).into())
 }
 
-/// Starts the local program of a node, unless it runs. Like the services, it ends a connection that is silent for 4 s.
+/// Starts the local program of a node, unless it runs. Like the services, it ends a connection that
+/// is silent for 4 s.
 fn start_local_program(lab: &Lab, node: &Node) -> Outcome {
-    let (machine, listen) = (node.machine(), format!("TCP-LISTEN:{LOCAL_SESSIONS},fork,reuseaddr"));
-    let listens =
-        || machine.namespace().within(|| TcpStream::connect((Ipv4Addr::LOCALHOST, LOCAL_SESSIONS))).is_ok();
+    let (machine, listen) = (
+        node.machine(),
+        format!("TCP-LISTEN:{LOCAL_SESSIONS},fork,reuseaddr"),
+    );
+    let listens = || {
+        machine
+            .namespace()
+            .within(|| TcpStream::connect((Ipv4Addr::LOCALHOST, LOCAL_SESSIONS)))
+            .is_ok()
+    };
     if !listens() {
         host::open(node, &[format!("tcp dport {LOCAL_SESSIONS}")])?;
-        let arguments = ["-T", "4", &listen, &format!("TCP:192.168.56.11:{SESSIONS_PORT}")];
+        let arguments = [
+            "-T",
+            "4",
+            &listen,
+            &format!("TCP:192.168.56.11:{SESSIONS_PORT}"),
+        ];
         run(
             machine.command("socat").args(arguments),
             &lab.logs().join(format!("{}-socat.log", node.name())),
@@ -617,26 +756,41 @@ fn signal(node: &Node, roles: &[&str], signal: Signal) -> Outcome {
 
 fn upgrade_to_broken_program(node: &Node) -> Outcome {
     install("/bin/false")?;
-    node.machine().command(CHINTHE).arg("upgrade").exit_with(&[1])?;
+    node.machine()
+        .command(CHINTHE)
+        .arg("upgrade")
+        .exit_with(&[1])?;
     install(CHINTHE)?;
     node.command().arg("reload").succeed()?;
     Ok(())
 }
 
 fn flush_rules(node: &Node) -> Outcome {
-    node.machine().command("nft").arg("flush ruleset").succeed()?;
+    node.machine()
+        .command("nft")
+        .arg("flush ruleset")
+        .succeed()?;
     Ok(())
 }
 
 fn flush_connections(node: &Node) -> Outcome {
-    node.machine().command("conntrack").arg("--flush").succeed()?;
+    node.machine()
+        .command("conntrack")
+        .arg("--flush")
+        .succeed()?;
     Ok(())
 }
 
 /// Closes connections. All of them must have worked until now.
 fn close(check: &str, all: Vec<Sessions>) -> Outcome {
-    match all.into_iter().map(Sessions::finish).find(|survivors| survivors.survived < survivors.all) {
-        Some(survivors) => Err(format!("{check}: open connections have ended: {survivors:?}").into()),
+    match all
+        .into_iter()
+        .map(Sessions::finish)
+        .find(|survivors| survivors.survived < survivors.all)
+    {
+        Some(survivors) => {
+            Err(format!("{check}: open connections have ended: {survivors:?}").into())
+        }
         None => Ok(()),
     }
 }
@@ -654,15 +808,25 @@ fn check_requests(clients: &mut BTreeMap<SocketAddr, Client>) -> Outcome {
 /// Compares the number of processes for each of the [`ROLES`].
 fn check_processes(node: &Node, expected: [usize; 4]) -> Outcome {
     let found = ROLES.map(|role| node.processes(role).len());
-    if found == expected { Ok(()) } else { Err(format!("{} has {found:?} of {ROLES:?}", node.name()).into()) }
+    if found == expected {
+        Ok(())
+    } else {
+        Err(format!("{} has {found:?} of {ROLES:?}", node.name()).into())
+    }
 }
 
 /// Checks that all nodes have a share of each VIP.
 fn check_shares(node: &Node, nodes: usize) -> Outcome {
     let status = node.status()?;
-    let is_shared =
-        |vip: &serde_json::Value| vip["shares"].as_object().is_some_and(|shares| shares.len() == nodes);
-    if status["vips"].as_array().is_some_and(|vips| vips.iter().all(is_shared)) {
+    let is_shared = |vip: &serde_json::Value| {
+        vip["shares"]
+            .as_object()
+            .is_some_and(|shares| shares.len() == nodes)
+    };
+    if status["vips"]
+        .as_array()
+        .is_some_and(|vips| vips.iter().all(is_shared))
+    {
         return Ok(());
     }
     Err(format!("{} has other shares: {}", node.name(), status["vips"]).into())
@@ -670,8 +834,15 @@ fn check_shares(node: &Node, nodes: usize) -> Outcome {
 
 /// Checks that no word in the output of a program begins with `prefix`.
 fn check_absent(node: &Node, program: &str, arguments: &str, prefix: &str) -> Outcome {
-    let output = node.machine().command(program).args(arguments.split(' ')).succeed()?;
-    if output.split_whitespace().any(|word| word.starts_with(prefix)) {
+    let output = node
+        .machine()
+        .command(program)
+        .args(arguments.split(' '))
+        .succeed()?;
+    if output
+        .split_whitespace()
+        .any(|word| word.starts_with(prefix))
+    {
         return Err(format!("{} has {prefix}:\n{output}", node.name()).into());
     }
     Ok(())

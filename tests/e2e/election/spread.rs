@@ -10,7 +10,9 @@ use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, PATIENCE};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move)];
+pub(super) const TESTS: &[Test] = &[test_fn!(
+    six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move
+)];
 
 const VIPS: usize = 6;
 
@@ -21,7 +23,11 @@ fn text() -> String {
     let (_, services) = rest.split_once("[[service]]").expect("it has one");
     let mut text = head.to_owned();
     for number in 1..=VIPS {
-        let more = if number == 1 { ", \"192.168.56.80\"" } else { "" };
+        let more = if number == 1 {
+            ", \"192.168.56.80\""
+        } else {
+            ""
+        };
         let _ = write!(
             text,
             "[[vip]]\nname = \"vi_{number}\"\naddresses = [\"192.168.56.{}\"{more}]\ninterface = \"eth1\"\n\
@@ -34,22 +40,33 @@ fn text() -> String {
 
 /// The holder of each VIP in the status of `node`.
 fn holders(node: &Node) -> BTreeMap<String, String> {
-    let Ok(status) = node.status() else { return BTreeMap::new() };
+    let Ok(status) = node.status() else {
+        return BTreeMap::new();
+    };
     let vips = status["vips"].as_array().cloned().unwrap_or_default();
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("no node").to_owned();
-    vips.iter().map(|vip| (text(&vip["name"]), text(&vip["holder"]))).collect()
+    vips.iter()
+        .map(|vip| (text(&vip["name"]), text(&vip["holder"])))
+        .collect()
 }
 
-/// Waits until each of these nodes holds so many VIPs, other nodes none, and all nodes report the same.
+/// Waits until each of these nodes holds so many VIPs, other nodes none, and all nodes report the
+/// same.
 fn await_shares(lab: &Lab, wanted: &[(&str, usize)]) -> Result<BTreeMap<String, String>, LabError> {
-    let nodes: Vec<&Node> = lab.nodes().iter().filter(|node| node.daemon().is_ok()).collect();
+    let nodes: Vec<&Node> = lab
+        .nodes()
+        .iter()
+        .filter(|node| node.daemon().is_ok())
+        .collect();
     let mut seen = BTreeMap::new();
     lab.wait_for(&format!("shares of {wanted:?}"), PATIENCE, || {
         let all: Vec<_> = nodes.iter().map(|node| holders(node)).collect();
         seen = all[0].clone();
         all.iter().all(|one| *one == seen)
             && seen.len() == VIPS
-            && wanted.iter().all(|(name, share)| seen.values().filter(|h| h == name).count() == *share)
+            && wanted
+                .iter()
+                .all(|(name, share)| seen.values().filter(|h| h == name).count() == *share)
     })
     .inspect_err(|_| eprintln!("{seen:?}"))?;
     Ok(seen)
@@ -64,7 +81,10 @@ fn moved(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) ->
 }
 
 fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Text(text())).start()?;
+    let lab = scene::post(sandbox)
+        .nodes(3)
+        .config(ConfigSource::Text(text()))
+        .start()?;
     let thirds = [("ha1", 2), ("ha2", 2), ("ha3", 2)];
     let before = await_shares(&lab, &thirds)?;
     let ha1 = lab.node("ha1")?;
@@ -75,20 +95,32 @@ fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbo
         let holder = first.holder();
         holder.is_some() && holder == second.holder() && holder == holders(ha1).remove("vi_1")
     };
-    lab.wait_for("both addresses of vi_1 to be answered for by its holder", PATIENCE, together)?;
+    lab.wait_for(
+        "both addresses of vi_1 to be answered for by its holder",
+        PATIENCE,
+        together,
+    )?;
 
     lab.node("ha3")?.power_off()?;
     let without = await_shares(&lab, &[("ha1", 3), ("ha2", 3)])?;
     let of_ha3 = before.values().filter(|holder| *holder == "ha3").count();
-    // The returning node gets its own VIPs. At most one more moves, if both had gone to the same node.
-    assert!(moved(&before, &without).len() <= of_ha3 + 1, "{before:?}, then {without:?}");
+    // The returning node gets its own VIPs. At most one more moves, if both had gone to the same
+    // node.
+    assert!(
+        moved(&before, &without).len() <= of_ha3 + 1,
+        "{before:?}, then {without:?}"
+    );
 
     lab.node("ha3")?.power_on()?;
     let again = await_shares(&lab, &thirds)?;
     let back = moved(&without, &again);
     assert_eq!(back.len(), 2, "{without:?}, then {again:?}");
     assert!(back.iter().all(|vip| again[vip] == "ha3"));
-    lab.wait_for("both addresses of vi_1 to be answered for by its holder", PATIENCE, together)?;
+    lab.wait_for(
+        "both addresses of vi_1 to be answered for by its holder",
+        PATIENCE,
+        together,
+    )?;
     assert_eq!(first.double_answers() + second.double_answers(), 0);
     Ok(())
 }

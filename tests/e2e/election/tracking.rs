@@ -1,4 +1,5 @@
-//! Tracked commands, interfaces and files. Holders and priorities are those of keepalived 2.2.7 in the same situations.
+//! Tracked commands, interfaces and files. Holders and priorities are those of keepalived 2.2.7 in
+//! the same situations.
 
 use std::fs;
 
@@ -16,31 +17,47 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn config(check: &str, weight: i16) -> String {
-    POST.replace("service = \"myweb\", weight = 2", &format!("check = 'it', weight = {weight}"))
-        .replace("[[vip]]", &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"))
+    POST.replace(
+        "service = \"myweb\", weight = 2",
+        &format!("check = 'it', weight = {weight}"),
+    )
+    .replace(
+        "[[vip]]",
+        &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"),
+    )
 }
 
-/// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP has 0.
+/// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP
+/// has 0.
 fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabError> {
     for (node, priority) in scene.lab.nodes().iter().zip(priorities) {
-        scene.lab.wait_for(&format!("priority {priority} on {}", node.name()), PATIENCE, || {
-            let vip = &node.status().unwrap_or_default()["vips"][0];
-            if vip["state"] == "initialize" { priority == 0 } else { vip["effective_priority"] == priority }
-        })?;
+        scene.lab.wait_for(
+            &format!("priority {priority} on {}", node.name()),
+            PATIENCE,
+            || {
+                let vip = &node.status().unwrap_or_default()["vips"][0];
+                if vip["state"] == "initialize" {
+                    priority == 0
+                } else {
+                    vip["effective_priority"] == priority
+                }
+            },
+        )?;
     }
     scene.await_holder(holder, PATIENCE)
 }
 
 fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
-    let check =
-        "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
+    let check = "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config(check, 2))))?;
     expect(&scene, "ha1", [103, 102])?;
     fs::write(scene.lab.machine("ha1")?.run_folder().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
 }
 
-fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(sandbox: Sandbox) -> Outcome {
+fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
+    sandbox: Sandbox,
+) -> Outcome {
     let text = |weight| config("interface = 'eth2'", weight);
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text(-10))))?;
     expect(&scene, "ha1", [91, 90])?;
@@ -53,11 +70,19 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(sandbox:
         ha1.reload()?;
         expect(&scene, "ha1", [101, 100])?;
         // Problems arrive later than priorities. The earlier one must not count as the next one.
-        let is_over = || problems(ha2).is_ok_and(|all| all.iter().all(|(kind, _)| kind != "check_fails"));
-        scene.lab.wait_for("the earlier problem to end", PATIENCE, is_over)?;
+        let is_over =
+            || problems(ha2).is_ok_and(|all| all.iter().all(|(kind, _)| kind != "check_fails"));
+        scene
+            .lab
+            .wait_for("the earlier problem to end", PATIENCE, is_over)?;
         ha1.machine().set_carrier("eth2", false)?;
         expect(&scene, "ha2", [without_link, 100])?;
-        await_problem(&scene.lab, "ha2", "check_fails", &["on `ha1`: the interface `eth2`"])?;
+        await_problem(
+            &scene.lab,
+            "ha2",
+            "check_fails",
+            &["on `ha1`: the interface `eth2`"],
+        )?;
         ha1.machine().set_carrier("eth2", true)?;
     }
     Ok(expect(&scene, "ha1", [101, 100])?)
@@ -74,7 +99,10 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
         ("ha1", -126, "ha2", [1, 60]),
         ("ha1", 200, "ha1", [254, 60]),
     ] {
-        fs::write(scene.lab.machine(node)?.run_folder().join("number"), format!("{number}\n"))?;
+        fs::write(
+            scene.lab.machine(node)?.run_folder().join("number"),
+            format!("{number}\n"),
+        )?;
         expect(&scene, holder, priorities)?;
     }
     let ha1 = scene.node("ha1")?;
@@ -82,14 +110,25 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     fs::write(ha1.machine().run_folder().join("number"), "")?;
     ha1.command().arg("upgrade").succeed()?;
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
-    scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
-        let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).succeed();
-        output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
+            let output = ha1
+                .command()
+                .args(["explain", "vi_1", "--if", "ha1 down"])
+                .succeed();
+            output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
+        })?;
     let asked = scene.arp_monitor.requests();
     scene
         .lab
-        .wait_for("several reads of the file", PATIENCE, || scene.arp_monitor.requests() >= asked + 25)?;
-    assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254, "an empty file keeps its number");
+        .wait_for("several reads of the file", PATIENCE, || {
+            scene.arp_monitor.requests() >= asked + 25
+        })?;
+    assert_eq!(
+        ha1.status()?["vips"][0]["effective_priority"],
+        254,
+        "an empty file keeps its number"
+    );
     await_none(&scene.lab, &["ha1", "ha2"])
 }

@@ -1,7 +1,7 @@
 //! Changes of the wall clock have no effect on a running cluster.
 //!
-//! Namespaces share the wall clock. `libfaketime` therefore changes it for single daemons: it adds an offset from a file, per
-//! machine, and doesn't change the monotonic clocks.
+//! Namespaces share the wall clock. `libfaketime` therefore changes it for single daemons: it adds
+//! an offset from a file, per machine, and doesn't change the monotonic clocks.
 
 use std::error::Error;
 use std::fs;
@@ -22,7 +22,8 @@ pub(super) const TESTS: &[Test] = &[
 /// The file with a machine's clock offset, in its `/run/chinthe`.
 const FILE: &str = "wall-clock";
 
-/// The time after a step in which an effect would appear: longer than leases, timeouts and rounds of gossip.
+/// The time after a step in which an effect would appear: longer than leases, timeouts and rounds
+/// of gossip.
 const A_WHILE: Duration = Duration::from_secs(4);
 
 /// The tolerance when reading a clock on a busy machine.
@@ -30,18 +31,29 @@ const ABOUT: f64 = 60.0;
 
 /// Sets a machine's wall clock ahead by so many seconds.
 fn set(machine: &Machine, ahead: i32) -> Result<(), LabError> {
-    let failed = |source| LabError::System { doing: "set a wall clock".into(), source };
+    let failed = |source| LabError::System {
+        doing: "set a wall clock".into(),
+        source,
+    };
     let file = machine.run_folder().join(FILE);
     // By renaming, so that the daemon never reads an empty file.
     let fresh = file.with_extension("new");
-    fs::write(&fresh, format!("{ahead:+}\n")).and_then(|()| fs::rename(&fresh, &file)).map_err(failed)
+    fs::write(&fresh, format!("{ahead:+}\n"))
+        .and_then(|()| fs::rename(&fresh, &file))
+        .map_err(failed)
 }
 
 /// The node's clock offset in seconds, from the time at which it last received `peer`.
 fn ahead(node: &Node, peer: &str) -> Result<f64, LabError> {
     let label = format!("member=\"{peer}\"");
-    let heard = sum(node, "chinthe_member_last_heard_timestamp_seconds", &[&label])?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let heard = sum(
+        node,
+        "chinthe_member_last_heard_timestamp_seconds",
+        &[&label],
+    )?;
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     Ok(heard - now.as_secs_f64())
 }
 
@@ -49,7 +61,9 @@ fn ahead(node: &Node, peer: &str) -> Result<f64, LabError> {
 pub(crate) fn library() -> Option<String> {
     let folders = fs::read_dir("/usr/lib").ok()?.flatten();
     let mut files = folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
-    files.find(|file| file.exists()).map(|file| file.to_string_lossy().into_owned())
+    files
+        .find(|file| file.exists())
+        .map(|file| file.to_string_lossy().into_owned())
 }
 
 /// A running cluster whose nodes have clocks of their own. `None` if `libfaketime` is missing.
@@ -76,15 +90,18 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Scene>, Box<dyn Err
 }
 
 fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) -> Outcome {
-    let Some(scene) = start(sandbox, [0, 3600])? else { return Ok(()) };
+    let Some(scene) = start(sandbox, [0, 3600])? else {
+        return Ok(());
+    };
     let parts = ["`ha1` and `ha2`", "differ by 60 min"];
     await_problem(&scene.lab, "ha1", "clocks_differ", &parts)?;
     await_problem(&scene.lab, "ha2", "clocks_differ", &parts)?;
     for node in scene.lab.nodes() {
         let drain = ["drain", "myweb/web1", "--for", "4s"];
         node.command().args(drain).succeed()?;
-        for (state, node) in
-            ["drain", "ready"].iter().flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
+        for (state, node) in ["drain", "ready"]
+            .iter()
+            .flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
         {
             let what = format!("web1 to be {state} on {}", node.name());
             scene.lab.wait_for(&what, PATIENCE, || {
@@ -96,18 +113,31 @@ fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) 
 }
 
 fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outcome {
-    let Some(scene) = start(sandbox, [0, 0])? else { return Ok(()) };
-    let both = || Ok::<_, LabError>(transitions(scene.node("ha1")?)? + transitions(scene.node("ha2")?)?);
+    let Some(scene) = start(sandbox, [0, 0])? else {
+        return Ok(());
+    };
+    let both =
+        || Ok::<_, LabError>(transitions(scene.node("ha1")?)? + transitions(scene.node("ha2")?)?);
     let before = both()?;
     let began = Instant::now();
     // In both directions: on the holder, on the other node, and on both in opposite directions.
-    for (ha1, ha2) in [(3600, 0), (-3600, 0), (0, 3600), (0, -3600), (3600, -3600), (0, 0)] {
+    for (ha1, ha2) in [
+        (3600, 0),
+        (-3600, 0),
+        (0, 3600),
+        (0, -3600),
+        (3600, -3600),
+        (0, 0),
+    ] {
         set(scene.lab.machine("ha1")?, ha1)?;
         set(scene.lab.machine("ha2")?, ha2)?;
         for (node, peer, set) in [("ha1", "ha2", ha1), ("ha2", "ha1", ha2)] {
             let node = scene.node(node)?;
-            let stepped = || ahead(node, peer).is_ok_and(|seconds| (seconds - f64::from(set)).abs() < ABOUT);
-            scene.lab.wait_for("the clock to be seen to have stepped", PATIENCE, stepped)?;
+            let stepped =
+                || ahead(node, peer).is_ok_and(|seconds| (seconds - f64::from(set)).abs() < ABOUT);
+            scene
+                .lab
+                .wait_for("the clock to be seen to have stepped", PATIENCE, stepped)?;
         }
         holds_within(A_WHILE, || false);
         // All nodes still know each other and the holder.
@@ -115,7 +145,12 @@ fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outc
     }
     let moved = both()? - before;
     assert!(moved.abs() < f64::EPSILON, "{moved} transitions");
-    let failed = scene.client.exchanges(began).iter().filter(|exchange| exchange.outcome.is_err()).count();
+    let failed = scene
+        .client
+        .exchanges(began)
+        .iter()
+        .filter(|exchange| exchange.outcome.is_err())
+        .count();
     let gap = scene.client.gap(began);
     eprintln!("{failed} requests failed; the client was without an answer for {gap:?} at most");
     assert_eq!(failed, 0);

@@ -1,5 +1,5 @@
-//! The features that old kernels lack. Each test has an expectation for a kernel with the feature, and one
-//! for a kernel without it.
+//! The features that old kernels lack. Each test has an expectation for a kernel with the feature,
+//! and one for a kernel without it.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -24,7 +24,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(outside without_root_the_script_scale_names_what_the_kernel_forbids),
 ];
 
-const EGRESS_HOOK: &str = "table netdev t { chain c { type filter hook egress device lo priority 0; }; }";
+const EGRESS_HOOK: &str =
+    "table netdev t { chain c { type filter hook egress device lo priority 0; }; }";
 const TABLE_OWNER: &str = "table inet t { flags owner; }";
 const RING: &str = "table ip t { chain c { tcp dport 1 socket transparent 1 tproxy to :1; fib daddr type local ip ttl set 9 dup to 192.0.2.1; }; }";
 const FLOWTABLE: &str = "table inet t { flowtable f { hook ingress priority 0; }; }";
@@ -41,7 +42,10 @@ fn accepts(rules: &str) -> Result<bool, Box<dyn Error>> {
 /// Whether the kernel has flowtables, and is new enough to keep a connection that leaves one.
 fn has_safe_flowtables() -> Result<bool, Box<dyn Error>> {
     let release = Command::new("uname").arg("-r").succeed()?;
-    let version: Vec<u32> = release.split('.').map_while(|number| number.parse().ok()).collect();
+    let version: Vec<u32> = release
+        .split('.')
+        .map_while(|number| number.parse().ok())
+        .collect();
     Ok(accepts(FLOWTABLE)? && version >= vec![5, 14])
 }
 
@@ -49,21 +53,42 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let lab = scene::post(sandbox).nodes(1).config(ConfigSource::Kernel).start()?;
+    let lab = scene::post(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Kernel)
+        .start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the start", PATIENCE, || ha1.log_text().contains("node.started"))?;
+    lab.wait_for("the start", PATIENCE, || {
+        ha1.log_text().contains("node.started")
+    })?;
     let mut doctor = ha1.command();
-    doctor.args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config());
+    doctor
+        .args(["doctor", "--node", "ha1", "--config"])
+        .arg(ha1.config());
     let (doctor, log) = (doctor.exit_with(&[0, 1])?, ha1.log_text());
     for (feature, is_present, cost) in [
         ("the egress hook", accepts(EGRESS_HOOK)?, "no fence"),
-        ("nftables tables with an owner", accepts(TABLE_OWNER)?, "`nft flush ruleset`"),
-        ("the nftables expressions", accepts(RING)?, "a planned move ends"),
+        (
+            "nftables tables with an owner",
+            accepts(TABLE_OWNER)?,
+            "`nft flush ruleset`",
+        ),
+        (
+            "the nftables expressions",
+            accepts(RING)?,
+            "a planned move ends",
+        ),
         ("flowtables", has_safe_flowtables()?, "more CPU time"),
     ] {
-        assert_eq!(doctor.contains(&format!("the kernel has {feature}")), is_present, "{feature}:\n{doctor}");
+        assert_eq!(
+            doctor.contains(&format!("the kernel has {feature}")),
+            is_present,
+            "{feature}:\n{doctor}"
+        );
         for text in [&doctor, &log] {
-            let lack = text.lines().find(|line| line.contains(&format!("the kernel lacks {feature}")));
+            let lack = text
+                .lines()
+                .find(|line| line.contains(&format!("the kernel lacks {feature}")));
             assert_eq!(
                 lack.map(|line| line.contains(cost)),
                 (!is_present).then_some(true),
@@ -91,7 +116,9 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0; 4])
 }
 
-fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(sandbox: Sandbox) -> Outcome {
+fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(
+    sandbox: Sandbox,
+) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
@@ -99,24 +126,42 @@ fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(sand
     let (lab, ha1) = (&scene.lab, scene.lab.machine("ha1")?);
     let port = stream.local_addr()?.port().to_string();
     let entry = || {
-        let filter = ["--dump", "--proto", "tcp", "--sport", &port, "--dport", &SESSIONS_PORT.to_string()];
-        ha1.command("conntrack").args(filter).succeed().expect("conntrack works")
+        let filter = [
+            "--dump",
+            "--proto",
+            "tcp",
+            "--sport",
+            &port,
+            "--dport",
+            &SESSIONS_PORT.to_string(),
+        ];
+        ha1.command("conntrack")
+            .args(filter)
+            .succeed()
+            .expect("conntrack works")
     };
     // Every 101st packet adds its connection to the flowtable.
     let keep_busy = || (0..110).try_for_each(|_| echo(&stream));
     if has_safe_flowtables()? {
         host::set(ha1, "netfilter/nf_flowtable_tcp_timeout", "1")?;
-        lab.wait_for("the flowtable", PATIENCE, || keep_busy().is_ok() && entry().contains("OFFLOAD"))?;
+        lab.wait_for("the flowtable", PATIENCE, || {
+            keep_busy().is_ok() && entry().contains("OFFLOAD")
+        })?;
     }
     keep_busy()?;
     // Without that setting, a flowtable keeps an idle connection for 30 s.
-    lab.wait_for("the connection to rest", PATIENCE + Duration::from_secs(30), || {
-        !entry().contains("OFFLOAD")
-    })?;
-    // The kernel keeps the timeout of an entry in a flowtable between half a day and a day, unless it was
-    // longer. Until the client's delayed ACK of the last reply arrives, the timeout is five minutes.
+    lab.wait_for(
+        "the connection to rest",
+        PATIENCE + Duration::from_secs(30),
+        || !entry().contains("OFFLOAD"),
+    )?;
+    // The kernel keeps the timeout of an entry in a flowtable between half a day and a day, unless
+    // it was longer. Until the client's delayed ACK of the last reply arrives, the timeout is five
+    // minutes.
     let seconds_left = || entry().split_whitespace().nth(2)?.parse::<u32>().ok();
-    let result = lab.wait_for("a timeout of hours", PATIENCE, || seconds_left() > Some(11 * 3600));
+    let result = lab.wait_for("a timeout of hours", PATIENCE, || {
+        seconds_left() > Some(11 * 3600)
+    });
     Ok(result.inspect_err(|_| eprintln!("{}", entry()))?)
 }
 
@@ -143,9 +188,18 @@ fn the_script_survive_keeps_all_connections_and_names_a_missing_fence() -> Outco
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let printed = Command::new(CHINTHE).args(["lab", "--script", "survive"]).succeed()?;
-    assert!(printed.contains("survive: 50 of 50 open connections continued"), "{printed}");
-    assert_eq!(printed.contains("has no fence"), !accepts(EGRESS_HOOK)?, "{printed}");
+    let printed = Command::new(CHINTHE)
+        .args(["lab", "--script", "survive"])
+        .succeed()?;
+    assert!(
+        printed.contains("survive: 50 of 50 open connections continued"),
+        "{printed}"
+    );
+    assert_eq!(
+        printed.contains("has no fence"),
+        !accepts(EGRESS_HOOK)?,
+        "{printed}"
+    );
     Ok(())
 }
 
@@ -154,14 +208,30 @@ fn without_root_the_script_scale_names_what_the_kernel_forbids() -> Outcome {
         return Ok(());
     }
     let mut nft = Command::new("unshare");
-    nft.args(["--map-root-user", "--net", "nft", "--check", RING]).env("LC_ALL", "C");
-    if !nft.exit_with(&[0, 1])?.contains("Could not process rule: Operation not permitted") {
-        println!("skipped: this kernel doesn't forbid rules that rewrite packets in a user namespace");
+    nft.args(["--map-root-user", "--net", "nft", "--check", RING])
+        .env("LC_ALL", "C");
+    if !nft
+        .exit_with(&[0, 1])?
+        .contains("Could not process rule: Operation not permitted")
+    {
+        println!(
+            "skipped: this kernel doesn't forbid rules that rewrite packets in a user namespace"
+        );
         return Ok(());
     }
     let mut lab = Command::new("unshare");
-    lab.args(["--map-user=1000", "--map-group=1000", CHINTHE, "lab", "--script", "scale"]);
+    lab.args([
+        "--map-user=1000",
+        "--map-group=1000",
+        CHINTHE,
+        "lab",
+        "--script",
+        "scale",
+    ]);
     let printed = lab.exit_with(&[1])?;
-    assert!(printed.contains("forbids them without root\nhint: run the lab with sudo"), "{printed}");
+    assert!(
+        printed.contains("forbids them without root\nhint: run the lab with sudo"),
+        "{printed}"
+    );
     Ok(())
 }

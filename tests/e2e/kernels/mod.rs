@@ -1,5 +1,5 @@
-//! What differs between kernels. `tests/run --kernels` runs these tests in emulated machines, because the
-//! kernel of a build machine often lacks the modules.
+//! What differs between kernels. `tests/run --kernels` runs these tests in emulated machines,
+//! because the kernel of a build machine often lacks the modules.
 
 mod features;
 mod networks;

@@ -1,4 +1,5 @@
-//! The networks of real servers: bonds, VLANs, bridges, VRFs, IPVS, and packets that overtake each other.
+//! The networks of real servers: bonds, VLANs, bridges, VRFs, IPVS, and packets that overtake each
+//! other.
 
 use std::time::{Duration, Instant};
 
@@ -23,18 +24,27 @@ const CONNECTIONS: usize = 10;
 /// Runs a script on a machine. `$MAC`, `$IPV4` and `$IPV6` are the machine's addresses.
 fn run(machine: &Machine, script: &str) -> Result<String, LabError> {
     let mut shell = machine.command("sh");
-    shell.env("MAC", machine.mac().map(|byte| format!("{byte:02x}")).join(":"));
-    shell.env("IPV4", machine.address().to_string()).env("IPV6", machine.ipv6().to_string());
+    shell.env(
+        "MAC",
+        machine.mac().map(|byte| format!("{byte:02x}")).join(":"),
+    );
+    shell
+        .env("IPV4", machine.address().to_string())
+        .env("IPV6", machine.ipv6().to_string());
     shell.args(["-ec", script]).succeed()
 }
 
-/// Two nodes whose daemons don't run yet. `None` if the test is skipped, because the script `trial` fails.
+/// Two nodes whose daemons don't run yet. `None` if the test is skipped, because the script `trial`
+/// fails.
 fn prepare(
     sandbox: Sandbox,
     config: ConfigSource,
     (feature, trial): (&str, &str),
 ) -> Result<Option<Lab>, LabError> {
-    let lab = scene::impatient(sandbox).config(config).without_daemons().start()?;
+    let lab = scene::impatient(sandbox)
+        .config(config)
+        .without_daemons()
+        .start()?;
     if run(lab.machine("web2")?, trial).is_err() {
         println!("skipped: this kernel has no {feature}; `tests/run --kernels` runs the test");
         return Ok(None);
@@ -61,7 +71,9 @@ fn assert_all_survive(scene: &Scene, sessions: Sessions) -> Outcome {
 fn await_replicas(scene: &Scene) -> Outcome {
     let ha2 = scene.node("ha2")?;
     let replicas = || ha2.metric("chinthe_forwarding_copies").ok().flatten();
-    Ok(scene.lab.wait_for("the replicas", PATIENCE, || replicas() >= Some(CONNECTIONS as f64))?)
+    Ok(scene.lab.wait_for("the replicas", PATIENCE, || {
+        replicas() >= Some(CONNECTIONS as f64)
+    })?)
 }
 
 /// Gives a new `eth1` the addresses of its machine.
@@ -85,14 +97,18 @@ ip link add eth1 address $MAC type bridge
 ip link set port master eth1 up
 ";
 
-fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(sandbox: Sandbox) -> Outcome {
+fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
+    sandbox: Sandbox,
+) -> Outcome {
     let trial = "ip link add trial type bond; ip link add vlan link trial type vlan id 1";
     let Some(lab) = prepare(sandbox, ConfigSource::Proxied, ("bonds or VLANs", trial))? else {
         return Ok(());
     };
     let bonded = lab.machine("ha1")?;
     bonded.remove_interface()?;
-    ["first", "second"].into_iter().try_for_each(|slave| bonded.add_interface(slave))?;
+    ["first", "second"]
+        .into_iter()
+        .try_for_each(|slave| bonded.add_interface(slave))?;
     // The other machines are in the same VLAN, without tags.
     on_hub(
         "ip link set switch type bridge vlan_filtering 1
@@ -109,7 +125,9 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(san
     let before = transitions(ha1)?;
     assert!(has_active_slave("first"));
     ha1.machine().set_carrier("first", false)?;
-    scene.lab.wait_for("the second slave", PATIENCE, || has_active_slave("second"))?;
+    scene
+        .lab
+        .wait_for("the second slave", PATIENCE, || has_active_slave("second"))?;
     scene.await_progress(&sessions)?;
     assert!(transitions(ha1)? <= before, "the VIP has moved");
 
@@ -144,9 +162,13 @@ nft 'table ip kube {
 /// Each packet gets a delay of its own, from 4 to 30 ms.
 const DELAY: &str = "tc qdisc add dev eth1 root netem delay 17ms 13ms";
 
-fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(sandbox: Sandbox) -> Outcome {
+fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(
+    sandbox: Sandbox,
+) -> Outcome {
     let trial = "tc qdisc add dev lo root netem; test -e /proc/net/ip_vs || modprobe ip_vs";
-    let Some(lab) = prepare(sandbox, ConfigSource::Kernel, ("netem or IPVS", trial))? else { return Ok(()) };
+    let Some(lab) = prepare(sandbox, ConfigSource::Kernel, ("netem or IPVS", trial))? else {
+        return Ok(());
+    };
     if !is_installed("ipvsadm", "ipvsadm") {
         return Ok(());
     }
@@ -156,14 +178,19 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(sandbox:
     }
     // ha2 is the backup first, and then the holder.
     let plan = ClientPlan::of((lab.machine("ha2")?.address(), NODE_PORT));
-    let mut ipvs_client =
-        lab.client(ClientPlan { interval: Duration::from_millis(200), timeout: PATIENCE, ..plan })?;
+    let mut ipvs_client = lab.client(ClientPlan {
+        interval: Duration::from_millis(200),
+        timeout: PATIENCE,
+        ..plan
+    })?;
     let (scene, sessions) = start(lab)?;
     await_replicas(&scene)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let since = Instant::now();
     assert_all_survive(&scene, sessions)?;
-    scene.lab.wait_for("an answer through IPVS", PATIENCE, || ipvs_client.answered_since(since))?;
+    scene.lab.wait_for("an answer through IPVS", PATIENCE, || {
+        ipvs_client.answered_since(since)
+    })?;
     ipvs_client.finish();
     assert_eq!(ipvs_client.total().failed(), 0, "{:?}", ipvs_client.total());
     scene.assert_one_answerer();
@@ -172,21 +199,39 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(sandbox:
 
 fn a_vip_in_a_vrf_is_refused_by_the_start_and_by_doctor(sandbox: Sandbox) -> Outcome {
     let vrf = "ip link add blue up type vrf table 10";
-    let Some(lab) = prepare(sandbox, ConfigSource::Default, ("VRFs", vrf))? else { return Ok(()) };
+    let Some(lab) = prepare(sandbox, ConfigSource::Default, ("VRFs", vrf))? else {
+        return Ok(());
+    };
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
-    run(ha1.machine(), &format!("{vrf}; ip link set eth1 master blue"))?;
+    run(
+        ha1.machine(),
+        &format!("{vrf}; ip link set eth1 master blue"),
+    )?;
     for (command, status) in [("run", 2), ("doctor", 1)] {
         let mut chinthe = ha1.command();
-        let printed =
-            chinthe.args([command, "--node", "ha1", "--config"]).arg(ha1.config()).exit_with(&[status])?;
-        let mut lines = printed.lines().skip_while(|line| !line.contains("`eth1` is in a VRF"));
-        assert!(lines.next().is_some_and(|line| line.starts_with("error")), "{printed}");
-        assert!(lines.next().is_some_and(|line| line.contains("hint: ")), "{printed}");
+        let printed = chinthe
+            .args([command, "--node", "ha1", "--config"])
+            .arg(ha1.config())
+            .exit_with(&[status])?;
+        let mut lines = printed
+            .lines()
+            .skip_while(|line| !line.contains("`eth1` is in a VRF"));
+        assert!(
+            lines.next().is_some_and(|line| line.starts_with("error")),
+            "{printed}"
+        );
+        assert!(
+            lines.next().is_some_and(|line| line.contains("hint: ")),
+            "{printed}"
+        );
     }
 
     // A VRF for management, beside the VIP's interface.
     ha2.machine().add_interface("eth2")?;
-    run(ha2.machine(), &format!("{vrf}; ip link set eth2 master blue"))?;
+    run(
+        ha2.machine(),
+        &format!("{vrf}; ip link set eth2 master blue"),
+    )?;
     ha2.start()?;
     Ok(lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?)
 }

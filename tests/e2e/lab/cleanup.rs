@@ -1,4 +1,5 @@
-//! No process outlives a lab, however it ends. A variable in their environment marks the processes of a lab.
+//! No process outlives a lab, however it ends. A variable in their environment marks the processes
+//! of a lab.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader};
@@ -8,7 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use chinthe_lab::{LabError, enter, holds_within};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal,
+};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -49,8 +52,16 @@ impl Running {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()?;
-        let lines = outer.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
-        if lines.map_while(Result::ok).any(|line| line.contains("VIP is")) {
+        let lines = outer
+            .stdout
+            .take()
+            .map(BufReader::new)
+            .into_iter()
+            .flat_map(BufRead::lines);
+        if lines
+            .map_while(Result::ok)
+            .any(|line| line.contains("VIP is"))
+        {
             Ok(Self { outer, mark, port })
         } else {
             Err(io::Error::other("the lab ended before it had begun"))
@@ -67,7 +78,9 @@ impl Running {
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .filter(|pid| {
                 let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-                environment.split(|&byte| byte == 0).any(|variable| variable == mark)
+                environment
+                    .split(|&byte| byte == 0)
+                    .any(|variable| variable == mark)
             })
             .collect();
         found.sort_unstable();
@@ -78,11 +91,15 @@ impl Running {
     fn child_of(&self, parent: Pid) -> Result<Pid, io::Error> {
         let is_child = |pid: &Pid| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            status
-                .lines()
-                .any(|line| line.strip_prefix("PPid:").is_some_and(|id| id.trim() == parent.to_string()))
+            status.lines().any(|line| {
+                line.strip_prefix("PPid:")
+                    .is_some_and(|id| id.trim() == parent.to_string())
+            })
         };
-        self.processes().into_iter().find(is_child).ok_or_else(|| io::Error::other("it has no child"))
+        self.processes()
+            .into_iter()
+            .find(is_child)
+            .ok_or_else(|| io::Error::other("it has no child"))
     }
 
     fn outer_pid(&self) -> Pid {
@@ -102,10 +119,19 @@ impl Running {
     }
 
     fn assert_gone(mut self) {
-        let reaped = holds_within(PATIENCE, || self.outer.try_wait().is_ok_and(|status| status.is_some()));
+        let reaped = holds_within(PATIENCE, || {
+            self.outer.try_wait().is_ok_and(|status| status.is_some())
+        });
         assert!(reaped, "the outer process goes on");
-        assert!(holds_within(PATIENCE, || self.processes().is_empty()), "{:?} are left", self.processes());
-        assert!(holds_within(PATIENCE, || listen(self.port).is_ok()), "its port is still taken");
+        assert!(
+            holds_within(PATIENCE, || self.processes().is_empty()),
+            "{:?} are left",
+            self.processes()
+        );
+        assert!(
+            holds_within(PATIENCE, || listen(self.port).is_ok()),
+            "its port is still taken"
+        );
     }
 }
 
@@ -162,7 +188,10 @@ fn a_process_with_several_threads_cannot_start_a_lab() -> Outcome {
 
 fn a_killed_outer_process_leaves_nothing() -> Outcome {
     let lab = Running::start()?;
-    assert!(lab.processes().len() >= 3, "the mark doesn't reach the lab's processes");
+    assert!(
+        lab.processes().len() >= 3,
+        "the mark doesn't reach the lab's processes"
+    );
     kill_process(lab.outer_pid(), Signal::KILL)?;
     lab.assert_gone();
     Ok(())

@@ -31,7 +31,9 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn std::error::Error>> {
 }
 
 fn await_answer(lab: &Lab, node: &Node) -> Result<(), LabError> {
-    lab.wait_for(&format!("{} to answer", node.name()), PATIENCE, || node.status().is_ok())
+    lab.wait_for(&format!("{} to answer", node.name()), PATIENCE, || {
+        node.status().is_ok()
+    })
 }
 
 fn mourned(node: &Node) -> bool {
@@ -46,7 +48,11 @@ fn each_node_answers_on_a_socket_of_its_own(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     assert_eq!(ha1.metric("chinthe_ready")?, Some(1.0));
     assert_eq!(ha1.metric("chinthe_vip_active{vip=\"vi_1\"}")?, Some(0.0));
-    assert_eq!(ha1.metric("chinthe_vip")?, None, "a name's beginning is another name");
+    assert_eq!(
+        ha1.metric("chinthe_vip")?,
+        None,
+        "a name's beginning is another name"
+    );
     Ok(())
 }
 
@@ -83,7 +89,9 @@ fn daemon_and_guard_can_be_killed_at_the_same_time(sandbox: Sandbox) -> Outcome 
     let ha1 = lab.node("ha1")?;
     let guard = ha1.guard()?;
     ha1.kill9_both()?;
-    lab.wait_for("the guard to be gone", PATIENCE, || rustix::process::test_kill_process(guard).is_err())?;
+    lab.wait_for("the guard to be gone", PATIENCE, || {
+        rustix::process::test_kill_process(guard).is_err()
+    })?;
     assert!(!mourned(ha1));
     Ok(())
 }
@@ -103,11 +111,16 @@ fn no_process_survives_a_power_off(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     let guard = ha1.guard()?;
     ha1.power_off()?;
-    lab.wait_for("the guard to be gone", PATIENCE, || rustix::process::test_kill_process(guard).is_err())?;
+    lab.wait_for("the guard to be gone", PATIENCE, || {
+        rustix::process::test_kill_process(guard).is_err()
+    })?;
     assert!(ha1.daemon().is_err());
     ha1.power_on()?;
     await_answer(&lab, ha1)?;
-    assert!(!mourned(ha1), "a machine boots with nothing of its former life");
+    assert!(
+        !mourned(ha1),
+        "a machine boots with nothing of its former life"
+    );
     Ok(())
 }
 
@@ -116,6 +129,8 @@ fn a_log_goes_on_through_restarts(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     ha1.kill9_daemon()?;
     ha1.start()?;
-    lab.wait_for("both lives in the log", PATIENCE, || ha1.log_text().matches("ha1 is ready").count() == 2)?;
+    lab.wait_for("both lives in the log", PATIENCE, || {
+        ha1.log_text().matches("ha1 is ready").count() == 2
+    })?;
     Ok(())
 }

@@ -35,7 +35,8 @@ fn machines_alone(sandbox: Sandbox) -> Result<Lab, LabError> {
 /// Tries to connect from a machine to the web server of another one.
 fn connect(from: &Machine, to: &Machine) -> io::Result<()> {
     let target = SocketAddr::from((to.address(), 80));
-    from.namespace().within(|| TcpStream::connect_timeout(&target, Duration::from_millis(500)).map(drop))
+    from.namespace()
+        .within(|| TcpStream::connect_timeout(&target, Duration::from_millis(500)).map(drop))
 }
 
 /// Waits until a connection succeeds. A lost ARP request is only repeated after a second.
@@ -61,9 +62,13 @@ fn two_machines_reach_each_other(sandbox: Sandbox) -> Outcome {
 fn an_unplugged_machine_has_no_carrier(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
     let (ha1, web1) = (lab.machine("ha1")?, lab.machine("web1")?);
-    lab.wait_for("a carrier", PATIENCE, || ha1.carrier().is_ok_and(|carrier| carrier))?;
+    lab.wait_for("a carrier", PATIENCE, || {
+        ha1.carrier().is_ok_and(|carrier| carrier)
+    })?;
     ha1.unplug()?;
-    lab.wait_for("no carrier", PATIENCE, || ha1.carrier().is_ok_and(|carrier| !carrier))?;
+    lab.wait_for("no carrier", PATIENCE, || {
+        ha1.carrier().is_ok_and(|carrier| !carrier)
+    })?;
     assert!(connect(ha1, web1).is_err());
     ha1.plug()?;
     reach(&lab, ha1, web1)?;
@@ -72,7 +77,11 @@ fn an_unplugged_machine_has_no_carrier(sandbox: Sandbox) -> Outcome {
 
 fn a_cut_is_silent_and_one_sided(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, ha2, web1) = (lab.machine("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let (ha1, ha2, web1) = (
+        lab.machine("ha1")?,
+        lab.machine("ha2")?,
+        lab.machine("web1")?,
+    );
     reach(&lab, ha1, web1)?;
     lab.cut("ha1", "web1")?;
     assert_eq!(refusal(ha1, web1), Some(io::ErrorKind::TimedOut));
@@ -84,7 +93,11 @@ fn a_cut_is_silent_and_one_sided(sandbox: Sandbox) -> Outcome {
 
 fn a_refused_machine_is_unreachable_at_once(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, ha2, web1) = (lab.machine("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let (ha1, ha2, web1) = (
+        lab.machine("ha1")?,
+        lab.machine("ha2")?,
+        lab.machine("web1")?,
+    );
     ha1.reject_packets_to(web1)?;
     assert_eq!(refusal(ha1, web1), Some(io::ErrorKind::HostUnreachable));
     reach(&lab, ha2, web1)?;
@@ -95,7 +108,11 @@ fn a_refused_machine_is_unreachable_at_once(sandbox: Sandbox) -> Outcome {
 
 fn isolated_machines_reach_all_but_each_other(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, web1, web2) = (lab.machine("ha1")?, lab.machine("web1")?, lab.machine("web2")?);
+    let (ha1, web1, web2) = (
+        lab.machine("ha1")?,
+        lab.machine("web1")?,
+        lab.machine("web2")?,
+    );
     ha1.isolate(true)?;
     web1.isolate(true)?;
     assert!(connect(ha1, web1).is_err());
@@ -113,13 +130,29 @@ fn the_arp_monitor_sees_who_answers(sandbox: Sandbox) -> Outcome {
     let start = Instant::now();
     assert_eq!(arp_monitor.holder(), None);
     lab.machine("ha1")?.add_address(vip, 32)?;
-    lab.wait_for("ha1 to answer", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to answer", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     lab.machine("ha1")?.remove_address(vip)?;
-    lab.wait_for("no answer for the VIP", PATIENCE, || arp_monitor.holder().is_none())?;
+    lab.wait_for("no answer for the VIP", PATIENCE, || {
+        arp_monitor.holder().is_none()
+    })?;
     lab.machine("ha2")?.add_address(vip, 32)?;
-    lab.wait_for("ha2 to answer", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha2"))?;
-    assert_eq!(arp_monitor.answerers(start), BTreeSet::from(["ha1".into(), "ha2".into()]));
-    assert_eq!(arp_monitor.spans().iter().map(|span| &*span.answerer).collect::<Vec<_>>(), ["ha1", "ha2"]);
+    lab.wait_for("ha2 to answer", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha2")
+    })?;
+    assert_eq!(
+        arp_monitor.answerers(start),
+        BTreeSet::from(["ha1".into(), "ha2".into()])
+    );
+    assert_eq!(
+        arp_monitor
+            .spans()
+            .iter()
+            .map(|span| &*span.answerer)
+            .collect::<Vec<_>>(),
+        ["ha1", "ha2"]
+    );
     assert_eq!(arp_monitor.double_answers(), 0);
     Ok(())
 }
@@ -131,7 +164,9 @@ fn the_arp_monitor_sees_two_answerers(sandbox: Sandbox) -> Outcome {
     for name in ["ha1", "ha2"] {
         lab.machine(name)?.add_address(vip, 32)?;
     }
-    lab.wait_for("a double answer", PATIENCE, || arp_monitor.double_answers() > 0)?;
+    lab.wait_for("a double answer", PATIENCE, || {
+        arp_monitor.double_answers() > 0
+    })?;
     let mut both = arp_monitor.doubles()[0].answerers.clone();
     both.sort();
     assert_eq!(both, ["ha1", "ha2"]);
@@ -140,35 +175,61 @@ fn the_arp_monitor_sees_two_answerers(sandbox: Sandbox) -> Outcome {
 
 fn the_client_counts_failures_of_a_stopped_web_server(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (web1, target) = (lab.web("web1")?, SocketAddrV4::new(lab.machine("web1")?.address(), 80));
+    let (web1, target) = (
+        lab.web("web1")?,
+        SocketAddrV4::new(lab.machine("web1")?.address(), 80),
+    );
     let client = lab.client(ClientPlan::of(target))?;
-    lab.wait_for("answers", PATIENCE, || client.total().answers.get("web1").is_some_and(|&n| n >= 20))?;
+    lab.wait_for("answers", PATIENCE, || {
+        client.total().answers.get("web1").is_some_and(|&n| n >= 20)
+    })?;
     web1.stop()?;
     let stopped = Instant::now();
     lab.wait_for("refusals", PATIENCE, || {
-        client.tally(stopped).failures.get(&ExchangeFailure::Refused).is_some_and(|&n| n >= 20)
+        client
+            .tally(stopped)
+            .failures
+            .get(&ExchangeFailure::Refused)
+            .is_some_and(|&n| n >= 20)
     })?;
-    assert_eq!(client.tally(stopped).answered(), 0, "a stopped server gives no answers");
+    assert_eq!(
+        client.tally(stopped).answered(),
+        0,
+        "a stopped server gives no answers"
+    );
     web1.start()?;
     let started = Instant::now();
     lab.wait_for("answers again", PATIENCE, || client.answered_since(started))?;
     let gap = client.gap(stopped);
-    assert!(gap > Duration::from_millis(4 * 19) && gap < stopped.elapsed() + PATIENCE, "{gap:?}");
+    assert!(
+        gap > Duration::from_millis(4 * 19) && gap < stopped.elapsed() + PATIENCE,
+        "{gap:?}"
+    );
     // The web server counts an answer after sending it, so the client may have it earlier.
     let answered = client.total().answered();
-    lab.wait_for("web1 to count them all", PATIENCE, || web1.answered() >= answered)?;
+    lab.wait_for("web1 to count them all", PATIENCE, || {
+        web1.answered() >= answered
+    })?;
     Ok(())
 }
 
 fn the_client_measures_the_gap_of_a_pulled_cable(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (web1, target) = (lab.machine("web1")?, SocketAddrV4::new(lab.machine("web1")?.address(), 80));
-    let plan = ClientPlan { timeout: Duration::from_millis(100), ..ClientPlan::of(target) };
+    let (web1, target) = (
+        lab.machine("web1")?,
+        SocketAddrV4::new(lab.machine("web1")?.address(), 80),
+    );
+    let plan = ClientPlan {
+        timeout: Duration::from_millis(100),
+        ..ClientPlan::of(target)
+    };
     let client = lab.client(plan)?;
     lab.wait_for("answers", PATIENCE, || client.total().answered() >= 20)?;
     web1.unplug()?;
     let unplugged = Instant::now();
-    lab.wait_for("failures", PATIENCE, || client.tally(unplugged).failed() >= 5)?;
+    lab.wait_for("failures", PATIENCE, || {
+        client.tally(unplugged).failed() >= 5
+    })?;
     web1.plug()?;
     let plugged = Instant::now();
     lab.wait_for("answers again", PATIENCE, || client.answered_since(plugged))?;
@@ -182,20 +243,25 @@ fn a_machine_boots_with_an_empty_run_folder(sandbox: Sandbox) -> Outcome {
     let arp_monitor = lab.arp_monitor(vip)?;
     ha1.machine().add_address(vip, 32)?;
     std::fs::write(ha1.machine().run_folder().join("stale"), "")?;
-    lab.wait_for("ha1 to answer", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to answer", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     ha1.power_off()?;
     lab.wait_for("silence", PATIENCE, || arp_monitor.holder().is_none())?;
     assert!(ha1.power_off().is_err(), "it is off already");
     ha1.power_on()?;
     reach(&lab, ha1.machine(), lab.machine("web1")?)?;
     let asked = arp_monitor.requests();
-    lab.wait_for("ten questions", PATIENCE, || arp_monitor.requests() > asked + 10)?;
+    lab.wait_for("ten questions", PATIENCE, || {
+        arp_monitor.requests() > asked + 10
+    })?;
     assert_eq!(arp_monitor.holder(), None);
     assert!(!ha1.machine().run_folder().join("stale").exists());
     Ok(())
 }
 
-/// The hub is the router in some tests. Machines would send to its former address for half a minute.
+/// The hub is the router in some tests. Machines would send to its former address for half a
+/// minute.
 fn the_hub_keeps_its_link_layer_address_when_machines_leave(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
     let address = || on_hub("ip -o link show switch | grep -o 'link/ether [^ ]*'");
@@ -216,7 +282,11 @@ fn more_machines_than_addresses_are_refused(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_big_lab_comes_up(sandbox: Sandbox) -> Outcome {
-    let lab = Lab::builder(sandbox).nodes(64).backends(12).without_daemons().start()?;
+    let lab = Lab::builder(sandbox)
+        .nodes(64)
+        .backends(12)
+        .without_daemons()
+        .start()?;
     reach(&lab, lab.machine("ha64")?, lab.machine("web12")?)?;
     Ok(())
 }

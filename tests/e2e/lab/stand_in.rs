@@ -1,4 +1,5 @@
-//! A simple program in place of launcher, daemon and guard, for the tests of the lab. This test program plays all parts.
+//! A simple program in place of launcher, daemon and guard, for the tests of the lab. This test
+//! program plays all parts.
 
 use std::env;
 use std::fs;

@@ -27,8 +27,14 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 const KEEPALIVED: [(&str, &str); 2] = [
-    ("ha1", include_str!("../../fixtures/post/keepalived-ha1.conf")),
-    ("ha2", include_str!("../../fixtures/post/keepalived-ha2.conf")),
+    (
+        "ha1",
+        include_str!("../../fixtures/post/keepalived-ha1.conf"),
+    ),
+    (
+        "ha2",
+        include_str!("../../fixtures/post/keepalived-ha2.conf"),
+    ),
 ];
 const HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
 
@@ -48,15 +54,24 @@ impl OldPair {
             .spawn()?;
         let address = (machine.address(), 80);
         let connect = || std::net::TcpStream::connect(address);
-        lab.wait_for("haproxy to listen", PATIENCE, || machine.namespace().within(connect).is_ok())?;
+        lab.wait_for("haproxy to listen", PATIENCE, || {
+            machine.namespace().within(connect).is_ok()
+        })?;
         let mut keepalived = machine.command("keepalived");
-        keepalived.args(["--dont-fork", "--log-console", "--use-file"]).arg(file("keepalived.conf"));
+        keepalived
+            .args(["--dont-fork", "--log-console", "--use-file"])
+            .arg(file("keepalived.conf"));
         for option in ["--pid", "--vrrp_pid", "--checkers_pid"] {
-            keepalived.arg(option).arg(file(&format!("keepalived{option}")));
+            keepalived
+                .arg(option)
+                .arg(file(&format!("keepalived{option}")));
         }
-        let keepalived = keepalived.stderr(File::create(file("keepalived.log"))?).spawn()?;
-        let is_backup =
-            || fs::read_to_string(file("keepalived.log")).is_ok_and(|log| log.contains("BACKUP STATE"));
+        let keepalived = keepalived
+            .stderr(File::create(file("keepalived.log"))?)
+            .spawn()?;
+        let is_backup = || {
+            fs::read_to_string(file("keepalived.log")).is_ok_and(|log| log.contains("BACKUP STATE"))
+        };
         lab.wait_for("keepalived to start", PATIENCE, is_backup)?;
         Ok(Self([keepalived, haproxy]))
     }
@@ -76,42 +91,78 @@ impl OldPair {
     }
 }
 
-/// Starts the old programs with changes to the tutorial's files, and a client with 10 requests per second. chinthe has the
-/// imported file with the same changes, but does not run yet.
+/// Starts the old programs with changes to the tutorial's files, and a client with 10 requests per
+/// second. chinthe has the imported file with the same changes, but does not run yet.
 fn with_old_pair(
     sandbox: Sandbox,
     changes: &[(&str, &str)],
     target: SocketAddr,
     steps: impl FnOnce(&Scene, [OldPair; 2]) -> Outcome,
 ) -> Outcome {
-    if ["keepalived", "haproxy"].iter().any(|program| !is_installed(program, program)) {
+    if ["keepalived", "haproxy"]
+        .iter()
+        .any(|program| !is_installed(program, program))
+    {
         return Ok(());
     }
     let change = |(name, text): (&str, &str)| {
-        (name.to_owned(), changes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to)))
+        (
+            name.to_owned(),
+            changes
+                .iter()
+                .fold(text.to_owned(), |text, (from, to)| text.replace(from, to)),
+        )
     };
     let (keepalived, haproxy) = (KEEPALIVED.map(change), [change(("haproxy.cfg", HAPROXY))]);
-    let (_, text) = change(("", &import(&keepalived, &haproxy, "ha1")?.toml.replace("# vrrp", "vrrp")));
-    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let (_, text) = change((
+        "",
+        &import(&keepalived, &haproxy, "ha1")?
+            .toml
+            .replace("# vrrp", "vrrp"),
+    ));
+    let lab = scene::post(sandbox)
+        .nodes(3)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     // The section `global` needs users and folders of the host.
     let proxies = &haproxy[0].1[HAPROXY.find("\ndefaults").ok_or("no defaults")?..];
     for (name, text) in &keepalived {
         let folder = lab.machine(name)?.run_folder();
         fs::write(folder.join("keepalived.conf"), text)?;
-        fs::write(folder.join("haproxy.cfg"), format!("{}\n", proxies.replace("errorfile", "#")))?;
+        fs::write(
+            folder.join("haproxy.cfg"),
+            format!("{}\n", proxies.replace("errorfile", "#")),
+        )?;
     }
     let old = [OldPair::start(&lab, "ha1")?, OldPair::start(&lab, "ha2")?];
     let arp_monitor = lab.arp_monitor(target.ip())?;
-    lab.wait_for("keepalived's election", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
-    let client = lab.client(ClientPlan { interval: Duration::from_millis(100), ..ClientPlan::of(target) })?;
-    lab.wait_for("the client to be served", PATIENCE, || client.first_answer().is_some())?;
-    steps(&Scene { client, arp_monitor, lab }, old)
+    lab.wait_for("keepalived's election", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
+    let client = lab.client(ClientPlan {
+        interval: Duration::from_millis(100),
+        ..ClientPlan::of(target)
+    })?;
+    lab.wait_for("the client to be served", PATIENCE, || {
+        client.first_answer().is_some()
+    })?;
+    steps(
+        &Scene {
+            client,
+            arp_monitor,
+            lab,
+        },
+        old,
+    )
 }
 
 fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
     let node = scene.node(name)?;
     node.start()?;
-    Ok(scene.lab.wait_for("chinthe to be ready", PATIENCE, || is_ready(node))?)
+    Ok(scene
+        .lab
+        .wait_for("chinthe to be ready", PATIENCE, || is_ready(node))?)
 }
 
 fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
@@ -121,7 +172,12 @@ fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
 
 /// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
 fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
-    let text = scene.node(node)?.command().args(["adopt", "vi_1"]).args(options).exit_with(&[status])?;
+    let text = scene
+        .node(node)?
+        .command()
+        .args(["adopt", "vi_1"])
+        .args(options)
+        .exit_with(&[status])?;
     assert!(text.contains(part), "{text}");
     Ok(())
 }
@@ -129,15 +185,19 @@ fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -
 /// The failed requests since `began`, after all that have started until now have had their time.
 fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
     let over_at = Instant::now() + Duration::from_millis(1100);
-    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(over_at))?;
+    scene
+        .lab
+        .wait_for("the client to be served", PATIENCE, || {
+            scene.client.answered_since(over_at)
+        })?;
     let tally = scene.client.tally(began);
     eprintln!("{tally:?}, longest gap {:?}", scene.client.gap(began));
     assert!(scene.client.gap(began) < FAILOVER);
     Ok(tally.failed())
 }
 
-/// Requests that are open while the address changes between the two programs can't be saved. More would fail if one program
-/// waited for the other's advertisements to time out.
+/// Requests that are open while the address changes between the two programs can't be saved. More
+/// would fail if one program waited for the other's advertisements to time out.
 fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
     with_old_pair(sandbox, changes, target, |scene, old| {
         let began = Instant::now();
@@ -162,7 +222,13 @@ fn migrate(scene: &Scene, [first, second]: [OldPair; 2], target: SocketAddr) -> 
 }
 
 fn migrate_back(scene: &Scene, target: SocketAddr) -> Outcome {
-    adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
+    adopt(
+        scene,
+        "ha1",
+        &["--undo"],
+        1,
+        "`ha2` would take `vi_1` again",
+    )?;
     stop_chinthe(scene, "ha1")?;
     OldPair::start(&scene.lab, "ha1")?;
     await_only_on(scene, "ha2", target)?;
@@ -174,8 +240,17 @@ fn migrate_back(scene: &Scene, target: SocketAddr) -> Outcome {
 }
 
 fn await_only_on(scene: &Scene, name: &str, target: SocketAddr) -> Outcome {
-    let is_right = || scene.lab.machines().all(|one| has_address(one, target.ip()) == (one.name() == name));
-    Ok(scene.lab.wait_for(&format!("only {name} to have the address"), PATIENCE, is_right)?)
+    let is_right = || {
+        scene
+            .lab
+            .machines()
+            .all(|one| has_address(one, target.ip()) == (one.name() == name))
+    };
+    Ok(scene.lab.wait_for(
+        &format!("only {name} to have the address"),
+        PATIENCE,
+        is_right,
+    )?)
 }
 
 const VERSION_3: (&str, &str) = ("advert_int 2", "advert_int 0.2\nversion 3");
@@ -196,34 +271,67 @@ fn with_version_3_and_multicast_at_most_two_requests_fail_each_way(sandbox: Sand
 }
 
 fn with_ipv6_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
-    let ipv6 = [("192.168.56.69", "fe80::69/64\nfd56::69/64"), ("*:80", ":::80")];
+    let ipv6 = [
+        ("192.168.56.69", "fe80::69/64\nfd56::69/64"),
+        ("*:80", ":::80"),
+    ];
     let seeds = ("seeds = []", "seeds = ['192.168.56.21', '192.168.56.22']");
-    there_and_back(sandbox, &[&MULTICAST[..], &ipv6, &[seeds]].concat(), "[fd56::69]:80".parse()?)
+    there_and_back(
+        sandbox,
+        &[&MULTICAST[..], &ipv6, &[seeds]].concat(),
+        "[fd56::69]:80".parse()?,
+    )
 }
 
 fn with_ipv6_and_unicast_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
-    let changes =
-        [VERSION_3, ("192.168.56.69", "fd56::69/64"), ("192.168.56.2", "fd56::2"), ("*:80", ":::80")];
+    let changes = [
+        VERSION_3,
+        ("192.168.56.69", "fd56::69/64"),
+        ("192.168.56.2", "fd56::2"),
+        ("*:80", ":::80"),
+    ];
     there_and_back(sandbox, &changes, "[fd56::69]:80".parse()?)
 }
 
-fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(sandbox: Sandbox) -> Outcome {
-    let changes = [("advert_int 2", "advert_int 1"), ("\"mylittle\"", "\"another\"")];
-    with_old_pair(sandbox, &changes, TARGET.into(), |scene, [first, second]| {
-        let began = Instant::now();
-        second.stop()?;
-        start_chinthe(scene, "ha2")?;
-        adopt(scene, "ha2", &[], 1, "keepalived keeps `vi_1`: it has another `auth_pass`")?;
-        assert_eq!(scene.client.tally(began).failed(), 0);
-        assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
+fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(
+    sandbox: Sandbox,
+) -> Outcome {
+    let changes = [
+        ("advert_int 2", "advert_int 1"),
+        ("\"mylittle\"", "\"another\""),
+    ];
+    with_old_pair(
+        sandbox,
+        &changes,
+        TARGET.into(),
+        |scene, [first, second]| {
+            let began = Instant::now();
+            second.stop()?;
+            start_chinthe(scene, "ha2")?;
+            adopt(
+                scene,
+                "ha2",
+                &[],
+                1,
+                "keepalived keeps `vi_1`: it has another `auth_pass`",
+            )?;
+            assert_eq!(scene.client.tally(began).failed(), 0);
+            assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
 
-        first.stop()?;
-        scene.await_holder("ha2", PATIENCE)?;
-        adopt(scene, "ha2", &["--undo"], 1, "keepalived has not taken `vi_1`")?;
-        adopt(scene, "ha2", &[], 0, "already")?;
-        assert!(scene.client.gap(began) < FAILOVER);
-        Ok(())
-    })
+            first.stop()?;
+            scene.await_holder("ha2", PATIENCE)?;
+            adopt(
+                scene,
+                "ha2",
+                &["--undo"],
+                1,
+                "keepalived has not taken `vi_1`",
+            )?;
+            adopt(scene, "ha2", &[], 0, "already")?;
+            assert!(scene.client.gap(began) < FAILOVER);
+            Ok(())
+        },
+    )
 }
 
 fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sandbox) -> Outcome {
@@ -235,7 +343,11 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
         scene.await_holder("ha3", PATIENCE)?;
         // Without advertisements, keepalived takes over after 3.6 s.
         let since = Instant::now();
-        assert!(!holds_within(Duration::from_secs(4), || scene.arp_monitor.answerers(since).len() > 1));
+        assert!(!holds_within(Duration::from_secs(4), || scene
+            .arp_monitor
+            .answerers(since)
+            .len()
+            > 1));
         eprintln!("longest gap {:?}", scene.client.gap(began));
         assert!(scene.client.gap(began) < FAILOVER);
         scene.moves_within(FAILOVER * 2, "ha1", |lab| lab.node("ha3")?.terminate())?;
@@ -243,7 +355,8 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
     })
 }
 
-/// It can cross chinthe's first advertisement. The BACKUP then expects the next one after keepalived's interval (RFC 9568 section 6.4.2).
+/// It can cross chinthe's first advertisement. The BACKUP then expects the next one after
+/// keepalived's interval (RFC 9568 section 6.4.2).
 fn send_last_advertisement_of_ha1(scene: &Scene) -> Outcome {
     let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
     let advertisement = Advertisement {

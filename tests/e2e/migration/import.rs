@@ -5,8 +5,9 @@ use chinthe_lab::{ConfigSource, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, Scene};
 
-pub(super) const TESTS: &[Test] =
-    &[test_fn!(ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_backend)];
+pub(super) const TESTS: &[Test] = &[test_fn!(
+    ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_backend
+)];
 
 /// Both scripts have no weight: a node on which one fails can't hold the VIP.
 const KEEPALIVED: &str = r#"
@@ -44,12 +45,21 @@ fn ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_b
     sandbox: Sandbox,
 ) -> Outcome {
     let node = |name: &str, priority: &str, address: &str| {
-        (format!("{name}.conf"), KEEPALIVED.replace("PRIORITY", priority).replace("ADDRESS", address))
+        (
+            format!("{name}.conf"),
+            KEEPALIVED
+                .replace("PRIORITY", priority)
+                .replace("ADDRESS", address),
+        )
     };
-    let keepalived = [node("ha1", "101", "192.168.56.21"), node("ha2", "100", "192.168.56.22")];
+    let keepalived = [
+        node("ha1", "101", "192.168.56.21"),
+        node("ha2", "100", "192.168.56.22"),
+    ];
     let haproxy = [("haproxy.cfg".to_owned(), HAPROXY.to_owned())];
     let imported = chinthe_import::import(&keepalived, &haproxy, "")?;
     // Returns when ha1 holds the VIP and serves the client.
-    Scene::of(scene::post(sandbox).config(ConfigSource::Text(imported.toml)))?.assert_one_answerer();
+    Scene::of(scene::post(sandbox).config(ConfigSource::Text(imported.toml)))?
+        .assert_one_answerer();
     Ok(())
 }

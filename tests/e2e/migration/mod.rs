@@ -1,4 +1,5 @@
-//! chinthe beside keepalived and haproxy: the same behaviour from imported files, and the change from them to chinthe.
+//! chinthe beside keepalived and haproxy: the same behaviour from imported files, and the change
+//! from them to chinthe.
 
 mod from_keepalived;
 mod import;
@@ -8,5 +9,10 @@ mod same_traffic;
 
 use crate::support::harness::Test;
 
-pub(crate) const TESTS: &[&[Test]] =
-    &[from_keepalived::TESTS, import::TESTS, same_traffic::TESTS, same_health::TESTS, same_checks::TESTS];
+pub(crate) const TESTS: &[&[Test]] = &[
+    from_keepalived::TESTS,
+    import::TESTS,
+    same_traffic::TESTS,
+    same_health::TESTS,
+    same_checks::TESTS,
+];

@@ -1,11 +1,14 @@
-//! The same backends are checked by chinthe and by haproxy. Both must see the same changes, after the same checks.
+//! The same backends are checked by chinthe and by haproxy. Both must see the same changes, after
+//! the same checks.
 //!
 //! What differs on purpose:
 //!
-//! * Until the first check has ended, haproxy sends clients to the backend. chinthe waits for the result.
+//! * Until the first check has ended, haproxy sends clients to the backend. chinthe waits for the
+//!   result.
 //! * When maintenance ends, haproxy uses the backend at once. chinthe checks it first.
-//! * After a client's failed connection, chinthe checks the backend at once, and uses the others until then,
-//!   but no backup. haproxy does the first with `observe layer4`, and the second not at all.
+//! * After a client's failed connection, chinthe checks the backend at once, and uses the others
+//!   until then, but no backup. haproxy does the first with `observe layer4`, and the second not at
+//!   all.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -35,8 +38,8 @@ pub(super) const TESTS: &[Test] = &[
 const INTERVAL: Duration = Duration::from_millis(300);
 const INTERVAL_DOWN: Duration = Duration::from_millis(900);
 
-/// What a backend does with one request after the other: `o` answers 200, `r` answers 503, `c` closes the connection, and `s`
-/// answers too late. After the last one it answers 200.
+/// What a backend does with one request after the other: `o` answers 200, `r` answers 503, `c`
+/// closes the connection, and `s` answers too late. After the last one it answers 200.
 const SCRIPTS: [(&str, &str); 6] = [
     ("flapping", "ororrorroo"),
     ("fall-and-rise", "orrrrorooo"),
@@ -46,18 +49,27 @@ const SCRIPTS: [(&str, &str); 6] = [
     ("one-success", "orrroroo"),
 ];
 
-/// Starts chinthe on `ha1` and haproxy on `ha2` with one service per backend. Their ports begin at 8001.
+/// Starts chinthe on `ha1` and haproxy on `ha2` with one service per backend. Their ports begin
+/// at 8001.
 fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy), Box<dyn Error>> {
     let (interval, interval_down) = (INTERVAL.as_millis(), INTERVAL_DOWN.as_millis());
     let mut chinthe =
-        "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n".to_owned();
+        "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n"
+            .to_owned();
     let mut haproxy = format!(
         "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  timeout queue 5m\n  \
          default-server inter {interval}ms downinter {interval_down}ms fall 3 rise 2\n"
     );
-    let option = if kind == "http" { "  option httpchk GET /\n" } else { "" };
+    let option = if kind == "http" {
+        "  option httpchk GET /\n"
+    } else {
+        ""
+    };
     let [agent, port] = match kind {
-        "agent" => [format!(" agent-check agent-port 7001 agent-inter {interval}ms"), ", port = 7001".into()],
+        "agent" => [
+            format!(" agent-check agent-port 7001 agent-inter {interval}ms"),
+            ", port = 7001".into(),
+        ],
         _ => [String::new(), String::new()],
     };
     for (name, number) in names.iter().zip(8001..) {
@@ -73,11 +85,17 @@ fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy),
             "listen {name}\n  bind :{number}\n{option}  server b 192.168.56.11:{number} check{agent}\n"
         )?;
     }
-    let lab = Lab::builder(sandbox).program(CHINTHE).backends(1).config(ConfigSource::Text(chinthe));
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .backends(1)
+        .config(ConfigSource::Text(chinthe));
     let lab = lab.without_daemons().start()?;
     let folder = lab.machine("ha2")?.run_folder().to_owned();
     let socket = folder.join("stats.sock");
-    fs::write(folder.join("haproxy.cfg"), format!("global\n  stats socket {}\n{haproxy}", socket.display()))?;
+    fs::write(
+        folder.join("haproxy.cfg"),
+        format!("global\n  stats socket {}\n{haproxy}", socket.display()),
+    )?;
     Ok((lab, Haproxy { folder, socket }))
 }
 
@@ -89,7 +107,10 @@ struct Haproxy {
 impl Haproxy {
     fn start(&self, machine: &Machine) -> Outcome {
         run(
-            machine.command("haproxy").args(["-db", "-f"]).arg(self.folder.join("haproxy.cfg")),
+            machine
+                .command("haproxy")
+                .args(["-db", "-f"])
+                .arg(self.folder.join("haproxy.cfg")),
             &self.folder.join("log"),
         )?;
         Ok(())
@@ -98,21 +119,33 @@ impl Haproxy {
     /// Whether each service's backend is up.
     fn states(&self) -> io::Result<BTreeMap<String, bool>> {
         let states = self.words()?.into_iter();
-        Ok(states.map(|(name, state)| (name, state.starts_with("UP"))).collect())
+        Ok(states
+            .map(|(name, state)| (name, state.starts_with("UP")))
+            .collect())
     }
 
-    /// The state of each service's backend, without those that are still unchecked, which haproxy calls up.
+    /// The state of each service's backend, without those that are still unchecked, which haproxy
+    /// calls up.
     fn words(&self) -> io::Result<BTreeMap<String, String>> {
         let mut stream = UnixStream::connect(&self.socket)?;
         stream.write_all(b"show stat\n")?;
         let mut table = String::new();
         stream.read_to_string(&mut table)?;
-        let mut rows = table.lines().map(|line| line.split(',').collect::<Vec<_>>());
+        let mut rows = table
+            .lines()
+            .map(|line| line.split(',').collect::<Vec<_>>());
         let titles = rows.next().unwrap_or_default();
-        let column = |name| titles.iter().position(|title| *title == name).ok_or(io::ErrorKind::InvalidData);
+        let column = |name| {
+            titles
+                .iter()
+                .position(|title| *title == name)
+                .ok_or(io::ErrorKind::InvalidData)
+        };
         let (status, result) = (column("status")?, column("check_status")?);
         let checked = rows.filter(|row| row.get(1) == Some(&"b") && !row[result].ends_with("INI"));
-        Ok(checked.map(|row| (row[0].to_owned(), row[status].to_owned())).collect())
+        Ok(checked
+            .map(|row| (row[0].to_owned(), row[status].to_owned()))
+            .collect())
     }
 }
 
@@ -121,7 +154,9 @@ fn states(node: &Node) -> Result<BTreeMap<String, bool>, LabError> {
     let status = node.status()?;
     let services = status["services"].as_array().cloned().unwrap_or_default();
     let state = |service: &serde_json::Value| {
-        let health = service["backends"][0]["health"].as_str().filter(|health| *health != "unknown")?;
+        let health = service["backends"][0]["health"]
+            .as_str()
+            .filter(|health| *health != "unknown")?;
         Some((service["name"].as_str()?.to_owned(), health == "up"))
     };
     Ok(services.iter().filter_map(state).collect())
@@ -133,7 +168,9 @@ struct Actor(Mutex<BTreeMap<IpAddr, Vec<Instant>>>);
 
 impl Actor {
     fn start(web: &Machine, port: u16, script: &'static str) -> io::Result<Arc<Self>> {
-        let listener = web.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+        let listener = web
+            .namespace()
+            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
         let actor = Arc::new(Self::default());
         let own = Arc::clone(&actor);
         thread::spawn(move || {
@@ -170,7 +207,10 @@ impl Actor {
 
     fn requests(&self, client: &Machine) -> Vec<Instant> {
         let requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        requests.get(&client.address().into()).cloned().unwrap_or_default()
+        requests
+            .get(&client.address().into())
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -183,18 +223,25 @@ struct Course {
     gaps: Vec<u128>,
 }
 
-/// Whether the backend was up, by the number of requests until then. The last look before the next request counts, because haproxy
-/// shows a check's result a moment before it changes the state.
+/// Whether the backend was up, by the number of requests until then. The last look before the next
+/// request counts, because haproxy shows a check's result a moment before it changes the state.
 type Verdicts = BTreeMap<usize, bool>;
 
 impl Course {
     fn new(verdicts: &Verdicts, requests: &[Instant], count: usize) -> Self {
-        let mut changes: Vec<_> = verdicts.iter().map(|(requests, is_up)| (*requests, *is_up)).collect();
+        let mut changes: Vec<_> = verdicts
+            .iter()
+            .map(|(requests, is_up)| (*requests, *is_up))
+            .collect();
         changes.dedup_by_key(|(_, is_up)| *is_up);
         // Rounded, because the backend can notice either request late.
-        let intervals =
-            |pair: &[Instant]| (pair[1] - pair[0] + INTERVAL / 2).as_millis() / INTERVAL.as_millis();
-        Self { changes, gaps: requests.windows(2).take(count).map(intervals).collect() }
+        let intervals = |pair: &[Instant]| {
+            (pair[1] - pair[0] + INTERVAL / 2).as_millis() / INTERVAL.as_millis()
+        };
+        Self {
+            changes,
+            gaps: requests.windows(2).take(count).map(intervals).collect(),
+        }
     }
 }
 
@@ -212,7 +259,10 @@ fn answers_have_the_same_effect_after_the_same_checks(sandbox: Sandbox) -> Outco
     ha1.start()?;
     let mut verdicts: BTreeMap<&str, [Verdicts; 2]> = BTreeMap::new();
     lab.wait_for("the scripts to end", PATIENCE, || {
-        let seen = [states(ha1).unwrap_or_default(), haproxy.states().unwrap_or_default()];
+        let seen = [
+            states(ha1).unwrap_or_default(),
+            haproxy.states().unwrap_or_default(),
+        ];
         let mut is_over = true;
         for (name, script, actor) in &actors {
             for (program, machine) in [ha1.machine(), ha2].into_iter().enumerate() {
@@ -229,7 +279,10 @@ fn answers_have_the_same_effect_after_the_same_checks(sandbox: Sandbox) -> Outco
         let ours = Course::new(ours, &actor.requests(ha1.machine()), script.len());
         let theirs = Course::new(theirs, &actor.requests(ha2), script.len());
         eprintln!("{name} {script}: {ours:?}");
-        assert_eq!(ours, theirs, "{name} {script}: chinthe is left, haproxy right");
+        assert_eq!(
+            ours, theirs,
+            "{name} {script}: chinthe is left, haproxy right"
+        );
     }
     Ok(())
 }
@@ -241,7 +294,10 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "tcp")?;
     let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
-    let listen = || web.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)));
+    let listen = || {
+        web.namespace()
+            .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)))
+    };
     let mut listener = Some(listen()?);
     haproxy.start(ha2)?;
     ha1.start()?;
@@ -249,7 +305,10 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
     let wait = |is_up: bool| -> Result<[Duration; 2], LabError> {
         let (began, mut noticed) = (Instant::now(), [None; 2]);
         lab.wait_for(&format!("the backend to be up: {is_up}"), PATIENCE, || {
-            let states = [states(ha1).unwrap_or_default(), haproxy.states().unwrap_or_default()];
+            let states = [
+                states(ha1).unwrap_or_default(),
+                haproxy.states().unwrap_or_default(),
+            ];
             for (noticed, states) in noticed.iter_mut().zip(states) {
                 if noticed.is_none() && states.get("backend") == Some(&is_up) {
                     *noticed = Some(began.elapsed());
@@ -260,12 +319,16 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
         Ok(noticed.map(Option::unwrap_or_default))
     };
     wait(true)?;
-    // The next check follows up to an interval after the change, and the others after an interval each.
+    // The next check follows up to an interval after the change, and the others after an interval
+    // each.
     let expect = |what: &str, times: [Duration; 2], least: Duration, spread: Duration| {
         eprintln!("{what}: chinthe {:?}, haproxy {:?}", times[0], times[1]);
         for time in times {
             let (least, most) = (least.saturating_sub(MOMENT), least + spread + PAUSE);
-            assert!(least <= time && time <= most, "{what}: {time:?} is not between {least:?} and {most:?}");
+            assert!(
+                least <= time && time <= most,
+                "{what}: {time:?} is not between {least:?} and {most:?}"
+            );
         }
     };
     listener.take();
@@ -280,7 +343,12 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
     for node in [ha1.machine(), ha2] {
         web.restore_packets_to(node)?;
     }
-    expect("answers again", wait(true)?, INTERVAL, INTERVAL_DOWN + INTERVAL);
+    expect(
+        "answers again",
+        wait(true)?,
+        INTERVAL,
+        INTERVAL_DOWN + INTERVAL,
+    );
     drop(listener);
     Ok(())
 }
@@ -291,7 +359,10 @@ fn agents_have_the_same_effect(sandbox: Sandbox) -> Outcome {
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "agent")?;
     let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
-    let listen = |port| web.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
+    let listen = |port| {
+        web.namespace()
+            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
+    };
     let _backend = listen(8001)?;
     let (agent, line) = (listen(7001)?, Arc::new(Mutex::new("")));
     let own = Arc::clone(&line);
@@ -307,9 +378,19 @@ fn agents_have_the_same_effect(sandbox: Sandbox) -> Outcome {
     let drained = Some("drained by its agent");
     for (says, health, reason, state) in [
         ("", "up", None, "UP"),
-        ("down # disk full\n", "down", Some("its agent says: down, disk full"), "DOWN"),
+        (
+            "down # disk full\n",
+            "down",
+            Some("its agent says: down, disk full"),
+            "DOWN",
+        ),
         ("", "down", Some("its agent says: down, disk full"), "DOWN"),
-        ("75%\n", "down", Some("its agent says: down, disk full"), "DOWN"),
+        (
+            "75%\n",
+            "down",
+            Some("its agent says: down, disk full"),
+            "DOWN",
+        ),
         ("up\n", "up", None, "UP"),
         ("drain\n", "up", drained, "DRAIN"),
         ("up 50%\n", "up", drained, "DRAIN"),
@@ -322,9 +403,18 @@ fn agents_have_the_same_effect(sandbox: Sandbox) -> Outcome {
         let mut found = String::new();
         let mut is_right = || {
             let backend = ha1.status().unwrap_or_default()["services"][0]["backends"][0].clone();
-            let theirs = haproxy.words().unwrap_or_default().remove("backend").unwrap_or_default();
-            found = format!("{} {}, haproxy {theirs}", backend["health"], backend["reason"]);
-            backend["health"] == health && backend["reason"].as_str() == reason && theirs.starts_with(state)
+            let theirs = haproxy
+                .words()
+                .unwrap_or_default()
+                .remove("backend")
+                .unwrap_or_default();
+            found = format!(
+                "{} {}, haproxy {theirs}",
+                backend["health"], backend["reason"]
+            );
+            backend["health"] == health
+                && backend["reason"].as_str() == reason
+                && theirs.starts_with(state)
         };
         let result = lab.wait_for(says, PATIENCE, &mut is_right);
         // Nothing must change until the agent says something else.
@@ -340,12 +430,23 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "agent")?;
     let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
-    let listen = |port| web.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
-    let (backend, agent, line) = (listen(8001)?, listen(7001)?, Arc::new(Mutex::new("down maxconn:2\n")));
+    let listen = |port| {
+        web.namespace()
+            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
+    };
+    let (backend, agent, line) = (
+        listen(8001)?,
+        listen(7001)?,
+        Arc::new(Mutex::new("down maxconn:2\n")),
+    );
     let own = Arc::clone(&line);
     thread::spawn(move || {
         for mut client in agent.incoming().flatten() {
-            let _ = client.write_all(own.lock().unwrap_or_else(PoisonError::into_inner).as_bytes());
+            let _ = client.write_all(
+                own.lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .as_bytes(),
+            );
         }
     });
     // The address of each proxy, once for each of its connections that has a client's byte.
@@ -356,7 +457,9 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
             let own = Arc::clone(&own);
             thread::spawn(move || {
                 if stream.read_exact(&mut [0]).is_ok() {
-                    own.lock().unwrap_or_else(PoisonError::into_inner).push((proxy.ip(), stream));
+                    own.lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push((proxy.ip(), stream));
                 }
             });
         }
@@ -372,19 +475,28 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
                 .get("backend")
                 .is_some_and(|state| state.starts_with(theirs))
     };
-    lab.wait_for("the agent's first line", PATIENCE, || are_both("down", "DOWN"))?;
+    lab.wait_for("the agent's first line", PATIENCE, || {
+        are_both("down", "DOWN")
+    })?;
     *line.lock().unwrap_or_else(PoisonError::into_inner) = "up\n";
     lab.wait_for("the agent's second line", PATIENCE, || are_both("up", "UP"))?;
     let proxies = [lab.machine("ha1")?.address(), ha2.address()];
     let mut clients = Vec::new();
     for proxy in proxies.repeat(4) {
-        let mut client = web.namespace().within(move || TcpStream::connect((proxy, 8001)))?;
+        let mut client = web
+            .namespace()
+            .within(move || TcpStream::connect((proxy, 8001)))?;
         client.write_all(b"a")?;
         clients.push(client);
     }
     let counts = || {
         let served = served.lock().unwrap_or_else(PoisonError::into_inner);
-        proxies.map(|proxy| served.iter().filter(|(address, _)| *address == proxy).count())
+        proxies.map(|proxy| {
+            served
+                .iter()
+                .filter(|(address, _)| *address == proxy)
+                .count()
+        })
     };
     for (says, count) in [("up\n", 2), ("maxconn:3\n", 3)] {
         *line.lock().unwrap_or_else(PoisonError::into_inner) = says;

@@ -1,7 +1,9 @@
-//! The same scenarios with haproxy and with chinthe, whose configuration is imported from that of haproxy.
+//! The same scenarios with haproxy and with chinthe, whose configuration is imported from that of
+//! haproxy.
 //!
-//! Each program has a machine of its own. Clients and backends use its loopback interface, so all addresses are equal. A scenario
-//! returns what they see. "Differences from HAProxy" in `config/guide/migration.md` has the reason for each difference.
+//! Each program has a machine of its own. Clients and backends use its loopback interface, so all
+//! addresses are equal. A scenario returns what they see. "Differences from HAProxy" in
+//! `config/guide/migration.md` has the reason for each difference.
 
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Read, Write};
@@ -23,23 +25,79 @@ pub(super) const TESTS: &[Test] = &[test_fn!(clients_and_backends_see_the_same_a
 
 type Seen = io::Result<String>;
 
-/// The name, the lines for haproxy, what clients and backends do, and what they see. `A` and `B` begin the lines of two servers.
-type Scenario = (&'static str, &'static str, fn(&Stage<'_>) -> Seen, &'static str);
+/// The name, the lines for haproxy, what clients and backends do, and what they see. `A` and `B`
+/// begin the lines of two servers.
+type Scenario = (
+    &'static str,
+    &'static str,
+    fn(&Stage<'_>) -> Seen,
+    &'static str,
+);
 
 const SCENARIOS: &[Scenario] = &[
-    ("retry", "option redispatch; A; B", only_b_listens, "b b b b"),
-    ("retry-by-default", "retries 0; A; B", only_b_listens, "b b b b"),
+    (
+        "retry",
+        "option redispatch; A; B",
+        only_b_listens,
+        "b b b b",
+    ),
+    (
+        "retry-by-default",
+        "retries 0; A; B",
+        only_b_listens,
+        "b b b b",
+    ),
     ("restart", "A", backend_starts_late, "a"),
-    ("refused", "timeout connect 2s; retries 2; A", wait_for_end, "end after 2 s"),
-    ("refused-without-retries", "timeout connect 2s; retries 0; A", wait_for_end, "end after 2 s"),
+    (
+        "refused",
+        "timeout connect 2s; retries 2; A",
+        wait_for_end,
+        "end after 2 s",
+    ),
+    (
+        "refused-without-retries",
+        "timeout connect 2s; retries 0; A",
+        wait_for_end,
+        "end after 2 s",
+    ),
     ("no-backend", "A check inter 100ms", all_down, "end at once"),
-    ("client-ends-first", "A", client_ends_first, "question end, answer end"),
-    ("backend-ends-first", "A", backend_ends_first, "question end, answer end"),
+    (
+        "client-ends-first",
+        "A",
+        client_ends_first,
+        "question end, answer end",
+    ),
+    (
+        "backend-ends-first",
+        "A",
+        backend_ends_first,
+        "question end, answer end",
+    ),
     ("backend-resets", "A", backend_resets, "reset"),
-    ("connect-timeout", "timeout connect 2s; retries 0; A", silent_backend, "end after 2 s"),
-    ("client-timeout", "timeout client 2s; A", client_timeout, "end after 2 s, late end"),
-    ("server-timeout", "timeout server 2s; A", server_timeout, "end after 2 s, end"),
-    ("queue-timeout", "timeout queue 2s; A maxconn 1", full_backend, "end after 2 s"),
+    (
+        "connect-timeout",
+        "timeout connect 2s; retries 0; A",
+        silent_backend,
+        "end after 2 s",
+    ),
+    (
+        "client-timeout",
+        "timeout client 2s; A",
+        client_timeout,
+        "end after 2 s, late end",
+    ),
+    (
+        "server-timeout",
+        "timeout server 2s; A",
+        server_timeout,
+        "end after 2 s, end",
+    ),
+    (
+        "queue-timeout",
+        "timeout queue 2s; A maxconn 1",
+        full_backend,
+        "end after 2 s",
+    ),
     ("queue", "A maxconn 1", queue, "1 end, 2 end, 3 end"),
     ("drain", "A; B", drain, "b b b b, question end, answer end"),
     (
@@ -48,7 +106,12 @@ const SCENARIOS: &[Scenario] = &[
         slow_start,
         "few, then half",
     ),
-    ("send-v1", "A send-proxy", header, r"PROXY TCP4 127.0.0.9 127.0.0.1 8016 8016\r\ndata end"),
+    (
+        "send-v1",
+        "A send-proxy",
+        header,
+        r"PROXY TCP4 127.0.0.9 127.0.0.1 8016 8016\r\ndata end",
+    ),
     (
         "send-v2",
         "A send-proxy-v2",
@@ -79,16 +142,36 @@ const SCENARIOS: &[Scenario] = &[
         |stage| pass_on(stage, IPV6),
         r"PROXY TCP6 2001:db8::1 ::2 3 4\r\ndata end",
     ),
-    ("malformed", "EXPECT; A", |stage| answers(stage, &[b"GET / HTTP/1.0\r\n\r\n", IPV6]), "refused a"),
-    ("header-timeout", "EXPECT; timeout client 2s; A", wait_for_end, "reset after 2 s"),
+    (
+        "malformed",
+        "EXPECT; A",
+        |stage| answers(stage, &[b"GET / HTTP/1.0\r\n\r\n", IPV6]),
+        "refused a",
+    ),
+    (
+        "header-timeout",
+        "EXPECT; timeout client 2s; A",
+        wait_for_end,
+        "reset after 2 s",
+    ),
     (
         "allow",
         "EXPECT; tcp-request session reject unless { src 10.0.0.0/8 }; A",
         |stage| answers(stage, &[BINARY, IPV6]),
         "a refused",
     ),
-    ("source", "EXPECT; balance source; A; B", by_source, "both backends, one for each client"),
-    ("ports", "bind 127.0.0.1:9000-9099; server a 127.0.0.11", same_port, "end"),
+    (
+        "source",
+        "EXPECT; balance source; A; B",
+        by_source,
+        "both backends, one for each client",
+    ),
+    (
+        "ports",
+        "bind 127.0.0.1:9000-9099; server a 127.0.0.11",
+        same_port,
+        "end",
+    ),
 ];
 
 /// What clients and backends see with haproxy, where that differs on purpose.
@@ -102,7 +185,8 @@ const DIFFERENCES: &[(&str, &str)] = &[
 
 const IPV6: &[u8] = b"PROXY TCP6 2001:db8::1 ::2 3 4\r\n";
 /// With a field behind the addresses.
-const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\x0a\0\0\x01\x0a\0\0\x02\0\x03\0\x04\x04\0\x01x";
+const BINARY: &[u8] =
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\x0a\0\0\x01\x0a\0\0\x02\0\x03\0\x04\x04\0\x01x";
 
 /// The last byte of the backends' addresses.
 const A: u8 = 11;
@@ -118,7 +202,10 @@ fn haproxy_cfg() -> Result<String, std::fmt::Error> {
     for ((name, lines, ..), port) in SCENARIOS.iter().zip(8000..) {
         let lines = lines
             .replace(';', "\n")
-            .replace("EXPECT", "tcp-request connection expect-proxy layer4 if { src 127.0.0.0/8 }")
+            .replace(
+                "EXPECT",
+                "tcp-request connection expect-proxy layer4 if { src 127.0.0.0/8 }",
+            )
             .replace('A', &format!("server a 127.0.0.{A}:{port}"))
             .replace('B', &format!("server b 127.0.0.{B}:{port}"));
         writeln!(text, "listen {name}\n bind 127.0.0.1:{port}\n {lines}")?;
@@ -132,12 +219,18 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
     }
     let imported = chinthe_import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
     assert!(imported.is_complete(), "{:#?}", imported.report);
-    let lab = Lab::builder(sandbox).program(CHINTHE).backends(1).config(ConfigSource::Text(imported.toml));
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .backends(1)
+        .config(ConfigSource::Text(imported.toml));
     let lab = lab.without_daemons().start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.machine("ha2")?);
     let file = ha2.run_folder().join("haproxy.cfg");
     fs::write(&file, haproxy_cfg()?)?;
-    run(ha2.command("haproxy").args(["-db", "-f"]).arg(file), &ha2.run_folder().join("log"))?;
+    run(
+        ha2.command("haproxy").args(["-db", "-f"]).arg(file),
+        &ha2.run_folder().join("log"),
+    )?;
     ha1.start()?;
     lab.wait_for("both to run", PATIENCE, || {
         is_ready(ha1) && ha2.namespace().within(|| ask_haproxy("help")).is_ok()
@@ -149,25 +242,52 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
         let mut threads = Vec::new();
         for (&(name, _, play, expected), port) in SCENARIOS.iter().zip(8000..) {
             for (machine, is_haproxy) in machines {
-                let stage = Stage { command, is_haproxy, name, port };
-                let difference = DIFFERENCES.iter().find(|(other, _)| is_haproxy && *other == name);
+                let stage = Stage {
+                    command,
+                    is_haproxy,
+                    name,
+                    port,
+                };
+                let difference = DIFFERENCES
+                    .iter()
+                    .find(|(other, _)| is_haproxy && *other == name);
                 let namespace = machine.namespace();
                 let thread = scope.spawn(move || namespace.within(|| play(&stage)));
                 threads.push((stage, difference.map_or(expected, |(_, seen)| seen), thread));
             }
         }
-        for (Stage { name, is_haproxy, .. }, expected, thread) in threads {
-            let seen = thread.join().expect("no scenario panics").unwrap_or_else(|error| error.to_string());
+        for (
+            Stage {
+                name, is_haproxy, ..
+            },
+            expected,
+            thread,
+        ) in threads
+        {
+            let seen = thread
+                .join()
+                .expect("no scenario panics")
+                .unwrap_or_else(|error| error.to_string());
             if seen != expected {
-                wrong.push(format!("{name}, haproxy {is_haproxy}: `{seen}` instead of `{expected}`"));
+                wrong.push(format!(
+                    "{name}, haproxy {is_haproxy}: `{seen}` instead of `{expected}`"
+                ));
             }
         }
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    lab.wait_for("both connections without a header to be counted", PATIENCE, || {
-        sum(ha1, "chinthe_service_connections_rejected_total", &["reason=\"proxy_header\""])
+    lab.wait_for(
+        "both connections without a header to be counted",
+        PATIENCE,
+        || {
+            sum(
+                ha1,
+                "chinthe_service_connections_rejected_total",
+                &["reason=\"proxy_header\""],
+            )
             .is_ok_and(|count| count as u64 == 2)
-    })?;
+        },
+    )?;
     Ok(())
 }
 
@@ -210,7 +330,10 @@ impl Stage<'_> {
 
     /// Starts a backend that sends its name to each client.
     fn serve(&self, backend: u8) -> io::Result<()> {
-        answer_with(self.listen(backend)?, if backend == A { b"a" } else { b"b" });
+        answer_with(
+            self.listen(backend)?,
+            if backend == A { b"a" } else { b"b" },
+        );
         Ok(())
     }
 
@@ -218,11 +341,17 @@ impl Stage<'_> {
     fn backend_for(&self, header: &[u8]) -> Seen {
         let mut client = self.connect()?;
         client.write_all(header)?;
-        Ok(rest(&client)?.split_once(' ').map_or("refused", |(name, _)| name).to_owned())
+        Ok(rest(&client)?
+            .split_once(' ')
+            .map_or("refused", |(name, _)| name)
+            .to_owned())
     }
 
     fn backends(&self, clients: usize) -> Seen {
-        Ok((0..clients).map(|_| self.backend_for(b"")).collect::<io::Result<Vec<_>>>()?.join(" "))
+        Ok((0..clients)
+            .map(|_| self.backend_for(b""))
+            .collect::<io::Result<Vec<_>>>()?
+            .join(" "))
     }
 
     fn wait_until_down(&self, backend: &str) -> io::Result<()> {
@@ -234,7 +363,12 @@ impl Stage<'_> {
 }
 
 fn answer_with(listener: TcpListener, name: &'static [u8]) {
-    thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.write(name))));
+    thread::spawn(move || {
+        listener
+            .incoming()
+            .flatten()
+            .for_each(|mut stream| drop(stream.write(name)))
+    });
 }
 
 fn wait_until(condition: impl Fn() -> io::Result<bool>) -> io::Result<()> {
@@ -256,7 +390,9 @@ fn rest(mut stream: &TcpStream) -> Seen {
         Err(error) if error.kind() == ErrorKind::ConnectionReset => "reset",
         other => other.map(|_| "end")?,
     };
-    Ok(format!("{} {end}", bytes.escape_ascii()).trim_start().to_owned())
+    Ok(format!("{} {end}", bytes.escape_ascii())
+        .trim_start()
+        .to_owned())
 }
 
 fn rest_with_time(since: Instant, stream: &TcpStream) -> Seen {
@@ -311,11 +447,15 @@ fn half_close(first: &TcpStream, second: &TcpStream) -> Seen {
 }
 
 fn client_ends_first(stage: &Stage<'_>) -> Seen {
-    stage.pair().and_then(|(client, backend)| half_close(&client, &backend))
+    stage
+        .pair()
+        .and_then(|(client, backend)| half_close(&client, &backend))
 }
 
 fn backend_ends_first(stage: &Stage<'_>) -> Seen {
-    stage.pair().and_then(|(client, backend)| half_close(&backend, &client))
+    stage
+        .pair()
+        .and_then(|(client, backend)| half_close(&backend, &client))
 }
 
 fn backend_resets(stage: &Stage<'_>) -> Seen {
@@ -366,11 +506,16 @@ fn queue(stage: &Stage<'_>) -> Seen {
         expect_silence(&client)?;
         clients.push(client);
     }
-    Ok(clients.iter().map(|_| rest(&listener.accept()?.0)).collect::<io::Result<Vec<_>>>()?.join(", "))
+    Ok(clients
+        .iter()
+        .map(|_| rest(&listener.accept()?.0))
+        .collect::<io::Result<Vec<_>>>()?
+        .join(", "))
 }
 
 fn drain(stage: &Stage<'_>) -> Seen {
-    // The same listener continues. A closed one keeps its port while another thread starts a process.
+    // The same listener continues. A closed one keeps its port while another thread starts a
+    // process.
     let listener = stage.listen(A)?;
     let (client, backend) = (stage.connect()?, listener.accept()?.0);
     answer_with(listener, b"a");
@@ -387,7 +532,11 @@ fn drain(stage: &Stage<'_>) -> Seen {
             .map_err(io::Error::other)?;
     }
     wait_until(|| Ok(stage.backends(2)? == "b b"))?;
-    Ok(format!("{}, {}", stage.backends(4)?, half_close(&client, &backend)?))
+    Ok(format!(
+        "{}, {}",
+        stage.backends(4)?,
+        half_close(&client, &backend)?
+    ))
 }
 
 fn slow_start(stage: &Stage<'_>) -> Seen {
@@ -409,7 +558,10 @@ fn header(stage: &Stage<'_>) -> Seen {
 
 /// What the backend receives of a client with a fixed address and port.
 fn pass_on(stage: &Stage<'_>, header: &[u8]) -> Seen {
-    let (listener, socket) = (stage.listen(A)?, Socket::new(Domain::IPV4, Type::STREAM, None)?);
+    let (listener, socket) = (
+        stage.listen(A)?,
+        Socket::new(Domain::IPV4, Type::STREAM, None)?,
+    );
     socket.bind(&stage.address(9).into())?;
     socket.connect(&stage.address(1).into())?;
     let client = TcpStream::from(socket);
@@ -419,20 +571,33 @@ fn pass_on(stage: &Stage<'_>, header: &[u8]) -> Seen {
 
 fn answers(stage: &Stage<'_>, headers: &[&[u8]]) -> Seen {
     stage.serve(A)?;
-    Ok(headers.iter().map(|header| stage.backend_for(header)).collect::<io::Result<Vec<_>>>()?.join(" "))
+    Ok(headers
+        .iter()
+        .map(|header| stage.backend_for(header))
+        .collect::<io::Result<Vec<_>>>()?
+        .join(" "))
 }
 
 fn by_source(stage: &Stage<'_>) -> Seen {
     stage.serve(A)?;
     stage.serve(B)?;
-    let backend = |host| stage.backend_for(format!("PROXY TCP4 10.0.0.{host} 10.0.1.1 3 4\r\n").as_bytes());
+    let backend =
+        |host| stage.backend_for(format!("PROXY TCP4 10.0.0.{host} 10.0.1.1 3 4\r\n").as_bytes());
     let all = || (1..=15).map(backend).collect::<Seen>();
     let (first, second) = (all()?, all()?);
     let is_right = first == second && first.contains('a') && first.contains('b');
-    Ok(if is_right { "both backends, one for each client".into() } else { format!("{first}, {second}") })
+    Ok(if is_right {
+        "both backends, one for each client".into()
+    } else {
+        format!("{first}, {second}")
+    })
 }
 
 fn same_port(stage: &Stage<'_>) -> Seen {
-    let (client, _) = Stage { port: 9099, ..*stage }.pair()?;
+    let (client, _) = Stage {
+        port: 9099,
+        ..*stage
+    }
+    .pair()?;
     rest(&client)
 }

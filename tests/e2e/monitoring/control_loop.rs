@@ -27,7 +27,11 @@ impl StoppedThread {
             libc::ptrace(libc::PTRACE_ATTACH, thread, 0, 0) == 0
                 && libc::waitpid(thread, &raw mut status, libc::__WALL) == thread
         };
-        if attached { Ok(Self(thread)) } else { Err(io::Error::last_os_error()) }
+        if attached {
+            Ok(Self(thread))
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 }
 
@@ -53,20 +57,39 @@ fn driver_thread(node: &Node) -> Result<libc::pid_t, Box<dyn std::error::Error>>
 fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    scene
+        .lab
+        .wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
     let paths = ["/livez", "/readyz", "/active?vip=vi_1"];
     for path in paths {
         ha1.get(path)?;
     }
 
     let thread = StoppedThread::attach(driver_thread(ha1)?)?;
-    let fails = |path: &str| ha1.get(path).is_err_and(|error| error.to_string().contains("status 503"));
-    scene.lab.wait_for("all health endpoints to fail", DETECTION, || paths.into_iter().all(fails))?;
+    let fails = |path: &str| {
+        ha1.get(path)
+            .is_err_and(|error| error.to_string().contains("status 503"))
+    };
+    scene
+        .lab
+        .wait_for("all health endpoints to fail", DETECTION, || {
+            paths.into_iter().all(fails)
+        })?;
     let text = ha1.command().arg("status").exit_with(&[3])?;
-    let first = text.lines().find(|line| line.starts_with("degraded: ")).unwrap_or_default();
-    assert!(first.starts_with("degraded: the control loop of `ha1` has not run for "), "{text}");
+    let first = text
+        .lines()
+        .find(|line| line.starts_with("degraded: "))
+        .unwrap_or_default();
+    assert!(
+        first.starts_with("degraded: the control loop of `ha1` has not run for "),
+        "{text}"
+    );
 
     drop(thread);
-    scene.lab.wait_for("the control loop to run again", PATIENCE, || ha1.get("/livez").is_ok())?;
+    scene
+        .lab
+        .wait_for("the control loop to run again", PATIENCE, || {
+            ha1.get("/livez").is_ok()
+        })?;
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! Dashboards and rules on a real cluster: Prometheus finds it by service discovery and records a failed and returning node and a
-//! failed backend. Then every query of every panel and rule must have a result.
+//! Dashboards and rules on a real cluster: Prometheus finds it by service discovery and records a
+//! failed and returning node and a failed backend. Then every query of every panel and rule must
+//! have a result.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -52,7 +53,11 @@ const VARIABLES: [(&str, &str); 10] = [
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
     let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}"));
-    Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(text)).start()
+    Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(3)
+        .config(ConfigSource::Text(text))
+        .start()
 }
 
 fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
@@ -66,23 +71,45 @@ fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outco
     let all_alike = |nodes: &[Node], count: usize| {
         let told: Vec<_> = nodes.iter().map(targets).collect();
         let first = told.first().and_then(|told| told.as_ref().ok());
-        first.is_some_and(|first| first.len() == count) && told.iter().all(|told| told.as_ref().ok() == first)
+        first.is_some_and(|first| first.len() == count)
+            && told.iter().all(|told| told.as_ref().ok() == first)
     };
-    scene.lab.wait_for("all to name all", PATIENCE, || all_alike(nodes, 3))?;
-    let labels: Vec<String> = targets(&nodes[0])?.iter().map(|group| group["labels"].to_string()).collect();
-    assert_eq!(labels[0], r#"{"cluster":"myweb","node":"ha1"}"#, "{labels:?}");
+    scene
+        .lab
+        .wait_for("all to name all", PATIENCE, || all_alike(nodes, 3))?;
+    let labels: Vec<String> = targets(&nodes[0])?
+        .iter()
+        .map(|group| group["labels"].to_string())
+        .collect();
+    assert_eq!(
+        labels[0], r#"{"cluster":"myweb","node":"ha1"}"#,
+        "{labels:?}"
+    );
 
     nodes[2].terminate()?;
-    scene.lab.wait_for("who has left to be listed no more", PATIENCE, || all_alike(&nodes[..2], 2))?;
+    scene
+        .lab
+        .wait_for("who has left to be listed no more", PATIENCE, || {
+            all_alike(&nodes[..2], 2)
+        })?;
     nodes[2].start()?;
-    scene.lab.wait_for("ha3 to be listed again", PATIENCE, || all_alike(nodes, 3))?;
-    let is =
-        |node: &Node, state: &str| node.status().is_ok_and(|status| status["members"][2]["state"] == state);
-    // Gossip may know the node before its first advertisement. Only a node that was received can be reported as dead.
-    scene.lab.wait_for("ha3 to be alive", PATIENCE, || nodes[..2].iter().all(|node| is(node, "alive")))?;
+    scene
+        .lab
+        .wait_for("ha3 to be listed again", PATIENCE, || all_alike(nodes, 3))?;
+    let is = |node: &Node, state: &str| {
+        node.status()
+            .is_ok_and(|status| status["members"][2]["state"] == state)
+    };
+    // Gossip may know the node before its first advertisement. Only a node that was received can be
+    // reported as dead.
+    scene.lab.wait_for("ha3 to be alive", PATIENCE, || {
+        nodes[..2].iter().all(|node| is(node, "alive"))
+    })?;
 
     nodes[2].kill9_both()?;
-    scene.lab.wait_for("ha3 to be dead", PATIENCE, || nodes[..2].iter().all(|node| is(node, "dead")))?;
+    scene.lab.wait_for("ha3 to be dead", PATIENCE, || {
+        nodes[..2].iter().all(|node| is(node, "dead"))
+    })?;
     assert!(all_alike(&nodes[..2], 3), "{:?}", targets(&nodes[0]));
     Ok(())
 }
@@ -93,7 +120,9 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     }
     let lab = three(sandbox)?;
     lab.wait_for("ha2 to name all", PATIENCE, || {
-        lab.nodes().get(1).is_some_and(|ha2| targets(ha2).is_ok_and(|all| all.len() == 3))
+        lab.nodes()
+            .get(1)
+            .is_some_and(|ha2| targets(ha2).is_ok_and(|all| all.len() == 3))
     })?;
     let folder = lab.logs().with_file_name("prometheus");
     let rules = root().join("dashboards/rules.yml");
@@ -102,11 +131,17 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     let prometheus = Prometheus::start(&folder, &configuration)?;
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
-        scene.lab.wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
-            Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1)
-        })
+        scene
+            .lab
+            .wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
+                Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1)
+            })
     };
-    sees("three nodes by one seed of two", "count(up{cluster=\"myweb\"} == 1)", 3.0)?;
+    sees(
+        "three nodes by one seed of two",
+        "count(up{cluster=\"myweb\"} == 1)",
+        3.0,
+    )?;
     let began = Instant::now();
 
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
@@ -115,13 +150,27 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     sees("ha1 up again", "up{node=\"ha1\"}", 1.0)?;
     sees("ha1 holding", "chinthe_vip_active{node=\"ha1\"}", 1.0)?;
     scene.lab.web("web1")?.stop()?;
-    sees("web1 down", "max(chinthe_backend_check_up{backend=\"web1\"})", 0.0)?;
+    sees(
+        "web1 down",
+        "max(chinthe_backend_check_up{backend=\"web1\"})",
+        0.0,
+    )?;
     scene.lab.web("web1")?.start()?;
-    sees("web1 up again", "min(chinthe_backend_check_up{backend=\"web1\"})", 1.0)?;
-    sees("the rules evaluated", "count(cluster_backend:chinthe_backend_fails_clients:bool)", 2.0)?;
+    sees(
+        "web1 up again",
+        "min(chinthe_backend_check_up{backend=\"web1\"})",
+        1.0,
+    )?;
+    sees(
+        "the rules evaluated",
+        "count(cluster_backend:chinthe_backend_fails_clients:bool)",
+        2.0,
+    )?;
 
     let alerts = || series("ALERTS", true, began).unwrap_or_default();
-    let quiet = scene.lab.wait_for("no alert to be left", PATIENCE, || alerts().is_empty());
+    let quiet = scene
+        .lab
+        .wait_for("no alert to be left", PATIENCE, || alerts().is_empty());
     quiet.inspect_err(|_| eprintln!("{:?}", alerts()))?;
     let wrong: Vec<String> = boards()?
         .iter()
@@ -141,7 +190,8 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// The history that `tests/dashboards/panels.mjs` expects. With `CHINTHE_PICTURES=DIRECTORY`, it also draws the README's pictures.
+/// The history that `tests/dashboards/panels.mjs` expects. With `CHINTHE_PICTURES=DIRECTORY`, it
+/// also draws the README's pictures.
 fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> Outcome {
     if !is_installed("prometheus", "prometheus") || !is_installed("node", "nodejs") {
         return Ok(());
@@ -154,15 +204,23 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
         return Ok(());
     }
     let stage = Stage::start(sandbox)?;
-    let (lab, [ha1, ha2, ha3]) = (&stage.lab, stage.lab.nodes()) else { return Err("three nodes".into()) };
-    lab.wait_for("ha2 to name all", PATIENCE, || targets(ha2).is_ok_and(|all| all.len() == 3))?;
+    let (lab, [ha1, ha2, ha3]) = (&stage.lab, stage.lab.nodes()) else {
+        return Err("three nodes".into());
+    };
+    lab.wait_for("ha2 to name all", PATIENCE, || {
+        targets(ha2).is_ok_and(|all| all.len() == 3)
+    })?;
     let scrape = scrape_configuration(ha2)?;
-    let _prometheus =
-        Prometheus::start(&lab.logs().with_file_name("prometheus"), &format!("{QUICK}{scrape}"))?;
+    let _prometheus = Prometheus::start(
+        &lab.logs().with_file_name("prometheus"),
+        &format!("{QUICK}{scrape}"),
+    )?;
     // Each state lasts for six scrapes, which is longer than the window of a rate.
     let lasts = |query: &str| {
         let scrapes = format!("count_over_time(({query})[30s:1s])");
-        lab.wait_for(query, 2 * PATIENCE, || Prometheus::number(&scrapes) >= Some(6.0))
+        lab.wait_for(query, 2 * PATIENCE, || {
+            Prometheus::number(&scrapes) >= Some(6.0)
+        })
     };
     lasts("sum(up) == 3")?;
     let began = Instant::now();
@@ -179,15 +237,18 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     stage.set_app2(Behaviour::Resets);
     lasts("up{node='ha3'} == 0")?;
     let times = [began, Instant::now()].map(seconds_ago);
-    Command::new("node").arg(root().join("tests/dashboards/panels.mjs")).args(times).succeed()?;
+    Command::new("node")
+        .arg(root().join("tests/dashboards/panels.mjs"))
+        .args(times)
+        .succeed()?;
     Ok(())
 }
 
 /// Targets of other programs: a dead one, and Prometheus itself, which has `process_*` metrics too.
-const FOREIGN: &str =
-    "  - job_name: other\n    static_configs:\n      - targets: ['127.0.0.1:1', '127.0.0.1:9090']\n";
+const FOREIGN: &str = "  - job_name: other\n    static_configs:\n      - targets: ['127.0.0.1:1', '127.0.0.1:9090']\n";
 
-/// A service with one usable backend. The check of the other one gets HTTP status 503, as from a replica.
+/// A service with one usable backend. The check of the other one gets HTTP status 503, as from a
+/// replica.
 const DATABASE: &str = r#"
 [[service]]
 name = "db"
@@ -198,7 +259,8 @@ backend = [
 ]
 "#;
 
-const SECOND_VIP: &str = "\n[[vip]]\nname = \"vi_2\"\naddress = \"192.168.56.70/24\"\ninterface = \"eth1\"\n";
+const SECOND_VIP: &str =
+    "\n[[vip]]\nname = \"vi_2\"\naddress = \"192.168.56.70/24\"\ninterface = \"eth1\"\n";
 
 /// This tile depends on the load of the machine that runs the test.
 const STALLS: &str = "node: Stalls";
@@ -209,16 +271,26 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     }
     let addresses = ["192.168.56.21", "192.168.56.22", "192.168.56.23"];
     let [two, three] = [2, 3].map(|nodes| file(&addresses[..nodes], "200ms", ADMIN) + DATABASE);
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(three.clone()));
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(3)
+        .config(ConfigSource::Text(three.clone()));
     let lab = lab.without_daemons().start()?;
-    // Prometheus keeps the last list of a node that no longer answers. So ha3 stays a target after its end.
+    // Prometheus keeps the last list of a node that no longer answers. So ha3 stays a target after
+    // its end.
     let scrape = scrape_configuration(lab.node("ha3")?)?
         .replace("targets\n", "targets\n        refresh_interval: 1s\n");
     let rules = root().join("dashboards/rules.yml");
-    let configuration = format!("{QUICK}rule_files: ['{}']\n{scrape}{FOREIGN}", rules.display());
+    let configuration = format!(
+        "{QUICK}rule_files: ['{}']\n{scrape}{FOREIGN}",
+        rules.display()
+    );
     let _prometheus = Prometheus::start(&lab.logs().with_file_name("prometheus"), &configuration)?;
     for node in lab.nodes() {
-        let replica = node.machine().namespace().within(|| TcpListener::bind("127.0.0.1:8008"))?;
+        let replica = node
+            .machine()
+            .namespace()
+            .within(|| TcpListener::bind("127.0.0.1:8008"))?;
         thread::spawn(move || replica.incoming().flatten().for_each(answer_as_replica));
     }
     for node in &lab.nodes()[..2] {
@@ -226,47 +298,97 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
         node.start()?;
     }
     let scene = Scene::watch(lab)?;
-    let (lab, [ha1, ha2, ha3]) = (&scene.lab, scene.lab.nodes()) else { return Err("three nodes".into()) };
-    // Also waits for a later scrape of each node, so that Prometheus records every state of the routine.
+    let (lab, [ha1, ha2, ha3]) = (&scene.lab, scene.lab.nodes()) else {
+        return Err("three nodes".into());
+    };
+    // Also waits for a later scrape of each node, so that Prometheus records every state of the
+    // routine.
     let sees = |query: &str, wanted: f64| {
-        let is_seen = || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1);
+        let is_seen =
+            || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1);
         lab.wait_for(&format!("{query} to be {wanted}"), 2 * PATIENCE, is_seen)?;
         let since: f64 = seconds_ago(Instant::now()).parse().unwrap_or_default();
         let scraped = || Prometheus::number("min(timestamp(up{job='chinthe'}))");
-        lab.wait_for("the next scrapes", PATIENCE, || scraped().is_some_and(|at| at > since))
+        lab.wait_for("the next scrapes", PATIENCE, || {
+            scraped().is_some_and(|at| at > since)
+        })
     };
-    let reload = |text: &str| [ha1, ha2].into_iter().try_for_each(|node| change(node, text).map(drop));
+    let reload = |text: &str| {
+        [ha1, ha2]
+            .into_iter()
+            .try_for_each(|node| change(node, text).map(drop))
+    };
     let operate = |node: &Node, words: &[&str]| node.command().args(words).succeed().map(drop);
     let await_tiles = |wanted: &[(&str, &str)]| {
         let mut last = Vec::new();
         let result = lab.wait_for(&format!("the tiles {wanted:?}"), PATIENCE, || {
             last = tiles(None).unwrap_or_default();
-            wanted.iter().all(|(title, colour)| last.iter().any(|tile| tile.0 == *title && tile.1 == *colour))
+            wanted.iter().all(|(title, colour)| {
+                last.iter()
+                    .any(|tile| tile.0 == *title && tile.1 == *colour)
+            })
         });
         result.inspect_err(|_| eprintln!("{last:?}"))
     };
-    let well = ["VIPs in trouble", "Services down", "Nodes down", "Backends down", "Problems"];
+    let well = [
+        "VIPs in trouble",
+        "Services down",
+        "Nodes down",
+        "Backends down",
+        "Problems",
+    ];
     let well = well.map(|title| format!("cluster: {title}"));
     let mut well: Vec<_> = well.iter().map(|title| (title.as_str(), "green")).collect();
     well.push(("service: Backends usable", "green"));
     sees("sum(chinthe_ready)", 2.0)?;
     sees("count(up{job='other'})", 2.0)?;
-    sees("max(chinthe_service_backends{service='db', state='unavailable'})", 1.0)?;
+    sees(
+        "max(chinthe_service_backends{service='db', state='unavailable'})",
+        1.0,
+    )?;
     await_tiles(&well)?;
     let began = Instant::now();
 
-    reload(&with(&two, "name = \"web1\"", "name = \"web1\"\nweight = 2"))?;
+    reload(&with(
+        &two,
+        "name = \"web1\"",
+        "name = \"web1\"\nweight = 2",
+    ))?;
     sees("max(chinthe_backend_weight)", 2.0)?;
     for node in [ha1, ha2] {
         operate(node, &["upgrade"])?;
     }
     for (words, query, wanted) in [
-        (&["drain", "myweb/web1"][..], "max(chinthe_service_backends{state='drain'})", 1.0),
-        (&["ready", "myweb/web1"], "max(chinthe_service_backends{state='drain'})", 0.0),
-        (&["drain", "--node", "ha1"], "chinthe_vip_active{node='ha2'}", 1.0),
-        (&["ready", "--node", "ha1"], "chinthe_vip_active{node='ha1'}", 1.0),
-        (&["move", "vi_1", "ha2"], "chinthe_vip_active{node='ha2'}", 1.0),
-        (&["move", "vi_1", "ha1"], "chinthe_vip_active{node='ha1'}", 1.0),
+        (
+            &["drain", "myweb/web1"][..],
+            "max(chinthe_service_backends{state='drain'})",
+            1.0,
+        ),
+        (
+            &["ready", "myweb/web1"],
+            "max(chinthe_service_backends{state='drain'})",
+            0.0,
+        ),
+        (
+            &["drain", "--node", "ha1"],
+            "chinthe_vip_active{node='ha2'}",
+            1.0,
+        ),
+        (
+            &["ready", "--node", "ha1"],
+            "chinthe_vip_active{node='ha1'}",
+            1.0,
+        ),
+        (
+            &["move", "vi_1", "ha2"],
+            "chinthe_vip_active{node='ha2'}",
+            1.0,
+        ),
+        (
+            &["move", "vi_1", "ha1"],
+            "chinthe_vip_active{node='ha1'}",
+            1.0,
+        ),
     ] {
         operate(ha1, words)?;
         sees(query, wanted)?;
@@ -284,7 +406,9 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     await_tiles(&well)?;
     // An alert that is pending now would fire later.
     let alerts = |selector: &str, instant| series(&format!("ALERTS{{{selector}}}"), instant, began);
-    let quiet = lab.wait_for("no alert to be pending", PATIENCE, || alerts("", true) == Ok(Vec::new()));
+    let quiet = lab.wait_for("no alert to be pending", PATIENCE, || {
+        alerts("", true) == Ok(Vec::new())
+    });
     quiet.inspect_err(|_| eprintln!("{:?}", alerts("", true)))?;
     assert_eq!(alerts("alertstate='firing'", false)?, [Value::Null; 0]);
     let mut red = tiles(Some(began))?;
@@ -307,35 +431,56 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     sees("sum(up{job='chinthe'})", 0.0)?;
     let mut tiles = tiles(None)?;
     tiles.retain(|(_, colour)| colour != "gray");
-    assert_eq!(tiles, [("cluster: Nodes down".to_owned(), "red".to_owned())]);
+    assert_eq!(
+        tiles,
+        [("cluster: Nodes down".to_owned(), "red".to_owned())]
+    );
     Ok(())
 }
 
 fn answer_as_replica(mut check: TcpStream) {
     // The next check follows one that has failed.
-    let _ = check.read(&mut [0; 1024]).and_then(|_| check.write_all(b"HTTP/1.0 503 Replica\r\n\r\n"));
+    let _ = check
+        .read(&mut [0; 1024])
+        .and_then(|_| check.write_all(b"HTTP/1.0 503 Replica\r\n\r\n"));
 }
 
-/// The colours that the tiles of all dashboards have now, or have had `since` then. Each has its dashboard and title.
+/// The colours that the tiles of all dashboards have now, or have had `since` then. Each has its
+/// dashboard and title.
 fn tiles(since: Option<Instant>) -> Result<Vec<(String, String)>, Box<dyn Error>> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut tiles = BTreeSet::new();
     for (name, board) in boards()? {
-        for panel in list(&board["panels"]).iter().filter(|panel| panel["type"] == "stat") {
+        for panel in list(&board["panels"])
+            .iter()
+            .filter(|panel| panel["type"] == "stat")
+        {
             let query = panel["targets"][0]["expr"].as_str().unwrap_or_default();
             // All scrapes can fail together if the machine that runs the test stalls.
             let scraped = since.map_or("", |_| " and on () up{job='chinthe'} == 1");
-            let all =
-                series(&format!("({query}){scraped}"), since.is_none(), since.unwrap_or_else(Instant::now))?;
-            let points =
-                all.iter().flat_map(|one| list(&one["values"]).into_iter().chain([one["value"].clone()]));
-            let mut values: Vec<f64> = points.filter_map(|point| point[1].as_str()?.parse().ok()).collect();
+            let all = series(
+                &format!("({query}){scraped}"),
+                since.is_none(),
+                since.unwrap_or_else(Instant::now),
+            )?;
+            let points = all.iter().flat_map(|one| {
+                list(&one["values"])
+                    .into_iter()
+                    .chain([one["value"].clone()])
+            });
+            let mut values: Vec<f64> = points
+                .filter_map(|point| point[1].as_str()?.parse().ok())
+                .collect();
             values.extend(values.is_empty().then_some(f64::NAN));
             let steps = list(&panel["fieldConfig"]["defaults"]["thresholds"]["steps"]);
             for value in values {
                 // As in Grafana, a tile without a value has the colour of the first step.
-                let step = steps.iter().rfind(|step| step["value"].as_f64().is_none_or(|from| value >= from));
-                let colour = step.and_then(|step| step["color"].as_str()).ok_or("no threshold")?;
+                let step = steps
+                    .iter()
+                    .rfind(|step| step["value"].as_f64().is_none_or(|from| value >= from));
+                let colour = step
+                    .and_then(|step| step["color"].as_str())
+                    .ok_or("no threshold")?;
                 tiles.insert((
                     format!("{name}: {}", panel["title"].as_str().unwrap_or_default()),
                     colour.to_owned(),
@@ -349,9 +494,14 @@ fn tiles(since: Option<Instant>) -> Result<Vec<(String, String)>, Box<dyn Error>
 /// The trace id of an exemplar of a histogram.
 fn exemplar(histogram: &str, began: Instant) -> Result<String, Box<dyn Error>> {
     let (start, end) = (seconds_ago(began), seconds_ago(Instant::now()));
-    let exemplars =
-        Prometheus::api("query_exemplars", &[("query", histogram), ("start", &start), ("end", &end)])?;
-    Ok(exemplars[0]["exemplars"][0]["labels"]["trace_id"].as_str().unwrap_or_default().to_owned())
+    let exemplars = Prometheus::api(
+        "query_exemplars",
+        &[("query", histogram), ("start", &start), ("end", &end)],
+    )?;
+    Ok(exemplars[0]["exemplars"][0]["labels"]["trace_id"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned())
 }
 
 fn root() -> &'static Path {
@@ -360,7 +510,10 @@ fn root() -> &'static Path {
 
 /// The output of `chinthe prometheus-config` on a node.
 fn scrape_configuration(node: &Node) -> Result<String, Box<dyn Error>> {
-    Ok(Command::new(CHINTHE).args(["prometheus-config", "--config"]).arg(node.config()).succeed()?)
+    Ok(Command::new(CHINTHE)
+        .args(["prometheus-config", "--config"])
+        .arg(node.config())
+        .succeed()?)
 }
 
 /// All dashboards by file name.
@@ -369,7 +522,11 @@ fn boards() -> Result<Vec<(String, Value)>, Box<dyn Error>> {
     for entry in fs::read_dir(root().join("dashboards"))? {
         let path = entry?.path();
         if path.extension().is_some_and(|ending| ending == "json") {
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            let name = path
+                .file_stem()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
             boards.push((name, serde_json::from_str(&fs::read_to_string(&path)?)?));
         }
     }
@@ -379,13 +536,22 @@ fn boards() -> Result<Vec<(String, Value)>, Box<dyn Error>> {
 
 /// Replaces the variables in a query.
 fn filled(query: &str) -> String {
-    VARIABLES.iter().fold(query.to_owned(), |query, (name, value)| query.replace(name, value))
+    VARIABLES
+        .iter()
+        .fold(query.to_owned(), |query, (name, value)| {
+            query.replace(name, value)
+        })
 }
 
 /// A time in the format of Prometheus' API.
 fn seconds_ago(moment: Instant) -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    format!("{:.3}", since.saturating_sub(moment.elapsed()).as_secs_f64())
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    format!(
+        "{:.3}",
+        since.saturating_sub(moment.elapsed()).as_secs_f64()
+    )
 }
 
 /// The series of a query since `began`, or now.
@@ -395,7 +561,15 @@ pub(crate) fn series(query: &str, instant: bool, began: Instant) -> Result<Vec<V
     let answer = if instant {
         Prometheus::api("query", &[("query", &query)])
     } else {
-        Prometheus::api("query_range", &[("query", &query), ("start", &start), ("end", &end), ("step", "1")])
+        Prometheus::api(
+            "query_range",
+            &[
+                ("query", &query),
+                ("start", &start),
+                ("end", &end),
+                ("step", "1"),
+            ],
+        )
     };
     let answer = answer.map_err(|error| format!("{query}: {error}"))?;
     Ok(answer["result"].as_array().cloned().unwrap_or_default())
@@ -403,8 +577,13 @@ pub(crate) fn series(query: &str, instant: bool, began: Instant) -> Result<Vec<V
 
 /// Whether a series has a value.
 pub(crate) fn has_number(series: &Value) -> bool {
-    let values = series["values"].as_array().cloned().unwrap_or_else(|| vec![series["value"].clone()]);
-    values.iter().any(|value| value[1].as_str().is_some_and(|number| number != "NaN"))
+    let values = series["values"]
+        .as_array()
+        .cloned()
+        .unwrap_or_else(|| vec![series["value"].clone()]);
+    values
+        .iter()
+        .any(|value| value[1].as_str().is_some_and(|number| number != "NaN"))
 }
 
 /// The errors in a dashboard's queries.
@@ -417,8 +596,12 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
             let query = target["expr"].as_str().unwrap_or_default();
             queries += 1;
             // A panel that hides zeros is empty while nothing happens.
-            let may_be_empty = panel["fieldConfig"]["defaults"]["noValue"] == "nothing in this range";
-            let query = query.strip_suffix(" > 0").filter(|_| may_be_empty).unwrap_or(query);
+            let may_be_empty =
+                panel["fieldConfig"]["defaults"]["noValue"] == "nothing in this range";
+            let query = query
+                .strip_suffix(" > 0")
+                .filter(|_| may_be_empty)
+                .unwrap_or(query);
             match series(query, target["instant"] == true, began) {
                 Err(error) => wrong.push(format!("{name}: {title}: {error}")),
                 Ok(all) if !all.iter().any(has_number) => {
@@ -427,33 +610,55 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
                 Ok(all) => {
                     for label in labels(target["legendFormat"].as_str().unwrap_or_default()) {
                         if all.iter().any(|one| one["metric"][&label].is_null()) {
-                            wrong
-                                .push(format!("{name}: {title}: no label `{label}` on {}", all[0]["metric"]));
+                            wrong.push(format!(
+                                "{name}: {title}: no label `{label}` on {}",
+                                all[0]["metric"]
+                            ));
                         }
                     }
                 }
             }
         }
     }
-    for annotation in board["annotations"]["list"].as_array().into_iter().flatten() {
-        let Some(query) = annotation["expr"].as_str() else { continue };
+    for annotation in board["annotations"]["list"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
+        let Some(query) = annotation["expr"].as_str() else {
+            continue;
+        };
         let texts = [&annotation["titleFormat"], &annotation["textFormat"]];
         match series(query, false, began) {
             Err(error) => wrong.push(format!("{name}: {error}")),
-            Ok(all) if all.is_empty() => wrong.push(format!("{name}: {}: nothing", annotation["name"])),
+            Ok(all) if all.is_empty() => {
+                wrong.push(format!("{name}: {}: nothing", annotation["name"]))
+            }
             Ok(all) => {
-                for label in texts.iter().flat_map(|text| labels(text.as_str().unwrap_or_default())) {
+                for label in texts
+                    .iter()
+                    .flat_map(|text| labels(text.as_str().unwrap_or_default()))
+                {
                     if all[0]["metric"][&label].is_null() {
-                        wrong.push(format!("{name}: {}: no label `{label}`", annotation["name"]));
+                        wrong.push(format!(
+                            "{name}: {}: no label `{label}`",
+                            annotation["name"]
+                        ));
                     }
                 }
             }
         }
     }
     for variable in board["templating"]["list"].as_array().into_iter().flatten() {
-        let Some(query) = variable["query"]["query"].as_str() else { continue };
-        let inside = query.strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
-        let (metric, label) = inside.and_then(|inside| inside.rsplit_once(", ")).unwrap_or_default();
+        let Some(query) = variable["query"]["query"].as_str() else {
+            continue;
+        };
+        let inside = query
+            .strip_prefix("label_values(")
+            .and_then(|rest| rest.strip_suffix(')'));
+        let (metric, label) = inside
+            .and_then(|inside| inside.rsplit_once(", "))
+            .unwrap_or_default();
         match series(&format!("group by ({label}) ({metric})"), true, began) {
             Ok(all) if all.iter().any(|one| !one["metric"][label].is_null()) => {}
             other => wrong.push(format!("{name}: variable {}: {other:?}", variable["name"])),
@@ -473,15 +678,19 @@ fn labels(legend: &str) -> Vec<String> {
         .collect()
 }
 
-/// The errors in the rules: a rule that Prometheus can't evaluate, a recording rule without series, or an alert with an unknown
-/// metric.
+/// The errors in the rules: a rule that Prometheus can't evaluate, a recording rule without series,
+/// or an alert with an unknown metric.
 fn judge_rules() -> Result<Vec<String>, Box<dyn Error>> {
     let names = names()?;
     let mut wrong = Vec::new();
     let mut count = 0;
     let groups = Prometheus::api("rules", &[])?;
-    for rule in
-        groups["groups"].as_array().into_iter().flatten().filter_map(|g| g["rules"].as_array()).flatten()
+    for rule in groups["groups"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|g| g["rules"].as_array())
+        .flatten()
     {
         count += 1;
         let name = rule["name"].as_str().unwrap_or_default();
@@ -493,10 +702,15 @@ fn judge_rules() -> Result<Vec<String>, Box<dyn Error>> {
         }
         let query = rule["query"].as_str().unwrap_or_default();
         let words = query.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
-        let metrics =
-            words.filter(|word| ["chinthe_", "process_", ":chinthe_"].iter().any(|p| word.contains(p)));
+        let metrics = words.filter(|word| {
+            ["chinthe_", "process_", ":chinthe_"]
+                .iter()
+                .any(|p| word.contains(p))
+        });
         wrong.extend(
-            metrics.filter(|metric| !names.contains(*metric)).map(|metric| format!("{name}: no {metric}")),
+            metrics
+                .filter(|metric| !names.contains(*metric))
+                .map(|metric| format!("{name}: no {metric}")),
         );
     }
     assert!(count > 30, "{count} rules");
@@ -506,5 +720,11 @@ fn judge_rules() -> Result<Vec<String>, Box<dyn Error>> {
 /// The names of all metrics in Prometheus.
 pub(crate) fn names() -> Result<BTreeSet<String>, Box<dyn Error>> {
     let names = Prometheus::api("label/__name__/values", &[])?;
-    Ok(names.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect())
+    Ok(names
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect())
 }

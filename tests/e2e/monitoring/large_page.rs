@@ -1,5 +1,5 @@
-//! The status page of a large cluster in a real browser: 100 members, 10 VIPs, 200 backends. The admin server is real,
-//! its data is generated.
+//! The status page of a large cluster in a real browser: 100 members, 10 VIPs, 200 backends. The
+//! admin server is real, its data is generated.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,8 +13,8 @@ use std::thread;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, RequestCounts, Sources, Token, read_token, serve,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideList, OverrideRequest,
+    OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
 use chinthe_report::status::Status;
 use chinthe_report::telemetry::{MetricsFormat, Record};
@@ -54,8 +54,11 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
 
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
     browser.open(&format!("http://127.0.0.1:{PORT}/"))?;
-    let count =
-        |selector: &str| browser.run(&format!("return document.querySelectorAll('{selector}').length"));
+    let count = |selector: &str| {
+        browser.run(&format!(
+            "return document.querySelectorAll('{selector}').length"
+        ))
+    };
     assert_eq!(count("#nodes tbody tr")?, MEMBERS);
     assert_eq!(count(".service tbody tr")?, SERVICES * BACKENDS);
 
@@ -72,11 +75,15 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
             return durations;
         })()",
     )?;
-    let mut durations: Vec<f64> =
-        durations.as_array().into_iter().flatten().filter_map(Value::as_f64).collect();
+    let mut durations: Vec<f64> = durations
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_f64)
+        .collect();
     durations.sort_by(f64::total_cmp);
-    let bytes =
-        browser.run("return fetch('/').then((answer) => answer.text()).then((text) => text.length)")?;
+    let bytes = browser
+        .run("return fetch('/').then((answer) => answer.text()).then((text) => text.length)")?;
     eprintln!("updates of {bytes} characters took {durations:.0?} ms");
     assert_eq!(durations.len(), 9);
     assert!(durations[4] < MAX_UPDATE_MS, "{durations:.0?} ms");
@@ -93,8 +100,14 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
     assert_eq!(count("#confirm-node option")?, MEMBERS - 1);
     browser.click("#confirm-no")?;
     browser.click("button[data-name='service19/web9'][data-state='drain']")?;
-    assert_eq!(browser.run("return document.querySelector('#confirm').open")?, true);
-    assert_eq!(browser.run("return document.querySelector('#stale').hidden")?, true);
+    assert_eq!(
+        browser.run("return document.querySelector('#confirm').open")?,
+        true
+    );
+    assert_eq!(
+        browser.run("return document.querySelector('#stale').hidden")?,
+        true
+    );
     let errors = browser.console()?;
     assert!(errors.is_empty(), "{errors:#?}");
     Ok(())
@@ -113,15 +126,27 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
         events.push(&event(number));
     }
     let sources = Sources {
-        daemon: Box::new(LargeCluster { holder, requests: AtomicUsize::new(0) }),
+        daemon: Box::new(LargeCluster {
+            holder,
+            requests: AtomicUsize::new(0),
+        }),
         events,
         token: Some(token),
         names: HostNames::new(&[], ""),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     listener.set_nonblocking(true).expect("it is a socket");
-    let Err(error) =
-        runtime.block_on(serve(Listeners { tcp: Some(listener), socket: None, node: None }, sources));
+    let Err(error) = runtime.block_on(serve(
+        Listeners {
+            tcp: Some(listener),
+            socket: None,
+            node: None,
+        },
+        sources,
+    ));
     eprintln!("the server has ended: {error}");
 }
 
@@ -134,7 +159,10 @@ struct LargeCluster {
 
 impl Daemon for LargeCluster {
     fn status(&self) -> Status {
-        status(self.holder.load(Ordering::Relaxed), self.requests.fetch_add(1, Ordering::Relaxed))
+        status(
+            self.holder.load(Ordering::Relaxed),
+            self.requests.fetch_add(1, Ordering::Relaxed),
+        )
     }
 
     fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {
@@ -183,7 +211,9 @@ fn event(number: usize) -> Record {
         "timestamp": "2026-11-22T10:00:00Z", "level": "INFO", "event": "member.joined",
         "member": format!("node{number:03}"), "address": "192.0.2.1", "state": "alive",
     });
-    let Value::Object(fields) = document else { unreachable!("an object was written") };
+    let Value::Object(fields) = document else {
+        unreachable!("an object was written")
+    };
     Record::read(fields).expect("an event")
 }
 

@@ -25,7 +25,12 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 /// The events about transitions of a VIP.
-const STEPS: [&str; 4] = [" vip.candidate ", " vip.withdrawn ", " vip.acquired ", " vip.released "];
+const STEPS: [&str; 4] = [
+    " vip.candidate ",
+    " vip.withdrawn ",
+    " vip.acquired ",
+    " vip.released ",
+];
 
 /// The log lines about transitions of a VIP.
 fn transitions(node: &Node) -> Vec<String> {
@@ -47,7 +52,9 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
         ("backup", "active", "resignation"),
         ("active", "backup", "priority"),
     ];
-    scene.lab.wait_for("all lines", PATIENCE, || transitions(ha2).len() >= steps.len())?;
+    scene.lab.wait_for("all lines", PATIENCE, || {
+        transitions(ha2).len() >= steps.len()
+    })?;
     let lines = transitions(ha2);
     assert_eq!(lines.len(), steps.len(), "{lines:#?}");
     for (line, (from, to, cause)) in lines.iter().zip(steps) {
@@ -61,7 +68,10 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
         }
     }
     let transitions = sum(ha2, "chinthe_vip_transitions_total", &[])?;
-    assert!((transitions - 3.0).abs() < 0.5, "the counters tell the same story: {transitions}");
+    assert!(
+        (transitions - 3.0).abs() < 0.5,
+        "the counters tell the same story: {transitions}"
+    );
     Ok(())
 }
 
@@ -70,18 +80,30 @@ fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
     ha1.wait_exit(PATIENCE)?;
-    scene.lab.wait_for("the log's end", PATIENCE, || ha1.log_text().contains("--- ended"))?;
+    scene.lab.wait_for("the log's end", PATIENCE, || {
+        ha1.log_text().contains("--- ended")
+    })?;
     let text = ha1.log_text();
     let lines: Vec<Value> = text
         .lines()
         .filter(|line| !line.starts_with("--- "))
         .map(|line| {
-            serde_json::from_str(line)
-                .map_err(|e| LabError::Answer { node: "ha1".into(), problem: format!("{e}: {line}") })
+            serde_json::from_str(line).map_err(|e| LabError::Answer {
+                node: "ha1".into(),
+                problem: format!("{e}: {line}"),
+            })
         })
         .collect::<Result<_, _>>()?;
-    let last = lines.iter().rfind(|line| line["event"] == "vip.released").ok_or("no release")?;
-    for (key, value) in [("vip", "vi_1"), ("from", "active"), ("to", "initialize"), ("cause", "shutdown")] {
+    let last = lines
+        .iter()
+        .rfind(|line| line["event"] == "vip.released")
+        .ok_or("no release")?;
+    for (key, value) in [
+        ("vip", "vi_1"),
+        ("from", "active"),
+        ("to", "initialize"),
+        ("cause", "shutdown"),
+    ] {
         assert_eq!(last[key], value, "{last}");
     }
     Ok(())
@@ -95,25 +117,35 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
     let folder = socket.parent().ok_or("no folder")?;
     ha1.start_with(|command| {
         // Without a journal the daemon refuses to start.
-        command.args(["run", "--log", "journald", "--node", "ha1", "--config"]).arg(ha1.config());
+        command
+            .args(["run", "--log", "journald", "--node", "ha1", "--config"])
+            .arg(ha1.config());
     })?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2));
-    lab.wait_for("the reason", PATIENCE, || ha1.log_text().contains("error: can't connect to the journal"))?;
+    lab.wait_for("the reason", PATIENCE, || {
+        ha1.log_text()
+            .contains("error: can't connect to the journal")
+    })?;
     fs::create_dir_all(folder)?;
     let journal = UnixDatagram::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
     journal.set_read_timeout(Some(PATIENCE))?;
     ha1.start_with(|command| {
-        command.args(["run", "--log", "journald", "--node", "ha1", "--config"]).arg(ha1.config());
+        command
+            .args(["run", "--log", "journald", "--node", "ha1", "--config"])
+            .arg(ha1.config());
     })?;
     let mut bytes = [0; 4096];
     loop {
         let length = journal.recv(&mut bytes)?;
         let entry = String::from_utf8_lossy(&bytes[..length]).into_owned();
         if entry.contains("CHINTHE_EVENT=vip.acquired\n") {
-            for field in
-                ["PRIORITY=6\n", "SYSLOG_IDENTIFIER=chinthe\n", "CHINTHE_VIP=vi_1\n", "CHINTHE_TERM=1\n"]
-            {
+            for field in [
+                "PRIORITY=6\n",
+                "SYSLOG_IDENTIFIER=chinthe\n",
+                "CHINTHE_VIP=vi_1\n",
+                "CHINTHE_TERM=1\n",
+            ] {
                 assert!(entry.contains(field), "{field} in {entry}");
             }
             return Ok(());
@@ -125,13 +157,23 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
 fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha2 = scene.node("ha2")?;
-    let mut follow = ha2.command().args(["events", "--follow"]).stdout(Stdio::piped()).spawn()?;
+    let mut follow = ha2
+        .command()
+        .args(["events", "--follow"])
+        .stdout(Stdio::piped())
+        .spawn()?;
     let lines = BufReader::new(follow.stdout.take().ok_or("no output")?).lines();
     let (told, heard) = mpsc::channel();
-    thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| told.send(line)));
+    thread::spawn(move || {
+        lines
+            .map_while(Result::ok)
+            .try_for_each(|line| told.send(line))
+    });
     let hear = |what: &str| -> Result<String, Box<dyn Error>> {
         loop {
-            let line = heard.recv_timeout(PATIENCE).map_err(|e| format!("{what}: {e}"))?;
+            let line = heard
+                .recv_timeout(PATIENCE)
+                .map_err(|e| format!("{what}: {e}"))?;
             if line.contains(what) {
                 return Ok(line);
             }
@@ -140,7 +182,10 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
     hear(" node.started node=\"ha2\"")?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let line = hear(" vip.acquired vip=\"vi_1\"")?;
-    assert!(ha2.log_text().lines().any(|logged| logged == line), "the log has the same line: {line}");
+    assert!(
+        ha2.log_text().lines().any(|logged| logged == line),
+        "the log has the same line: {line}"
+    );
     hear(" failover.complete vip=\"vi_1\"")?;
     ha2.terminate()?;
     ha2.wait_exit(PATIENCE)?;
@@ -150,6 +195,11 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
     follow.kill()?;
     follow.wait()?;
 
-    assert!(ha2.command().arg("events").succeed()?.contains(" vip.acquired vip=\"vi_1\""));
+    assert!(
+        ha2.command()
+            .arg("events")
+            .succeed()?
+            .contains(" vip.acquired vip=\"vi_1\"")
+    );
     Ok(())
 }

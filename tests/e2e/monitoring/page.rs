@@ -36,9 +36,12 @@ const PICTURES: &str = "CHINTHE_PICTURES";
 /// The holder of the VIP on the page, in JavaScript.
 const HOLDER: &str = "document.querySelector('.vip .holder strong').textContent";
 
-/// Whether the browser is installed. Otherwise the test is skipped, or fails if all programs are required.
+/// Whether the browser is installed. Otherwise the test is skipped, or fails if all programs are
+/// required.
 pub(crate) fn is_installed() -> bool {
-    PROGRAMS.into_iter().all(|program| harness::is_installed(program, "chromium chromium-driver"))
+    PROGRAMS
+        .into_iter()
+        .all(|program| harness::is_installed(program, "chromium chromium-driver"))
 }
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
@@ -47,8 +50,10 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
     let token = lab.logs().with_file_name("token");
     fs::write(&token, format!("{TOKEN}\n"))?;
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
-    let admin =
-        format!("[admin]\nlisten = \"0.0.0.0:7781\"\ntoken_file = \"{}\"\n\n[[vip]]", token.display());
+    let admin = format!(
+        "[admin]\nlisten = \"0.0.0.0:7781\"\ntoken_file = \"{}\"\n\n[[vip]]",
+        token.display()
+    );
     for node in lab.nodes() {
         fs::write(node.config(), POST.replacen("[[vip]]", &admin, 1))?;
         node.start()?;
@@ -56,7 +61,10 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
     let scene = Scene::watch(lab)?;
     browser.open(PAGE)?;
-    browser.wait_for("ha1 to be shown as the holder", &format!("{HOLDER} === 'ha1'"))?;
+    browser.wait_for(
+        "ha1 to be shown as the holder",
+        &format!("{HOLDER} === 'ha1'"),
+    )?;
     Ok((scene, browser))
 }
 
@@ -64,8 +72,11 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
 fn assert_no_errors(browser: &Browser) -> Outcome {
     let errors = browser.console()?;
     assert!(errors.is_empty(), "{errors:#?}");
-    let foreign: Vec<String> =
-        browser.requests()?.into_iter().filter(|url| !url.starts_with(PAGE) && is_sent(url)).collect();
+    let foreign: Vec<String> = browser
+        .requests()?
+        .into_iter()
+        .filter(|url| !url.starts_with(PAGE) && is_sent(url))
+        .collect();
     assert!(foreign.is_empty(), "{foreign:#?}");
     Ok(())
 }
@@ -78,9 +89,13 @@ fn is_sent(url: &str) -> bool {
 /// When ha2 acquired the VIP, in milliseconds of the Unix epoch.
 fn acquired(lab: &Lab) -> Result<u64, Box<dyn Error>> {
     let events: Value = serde_json::from_str(&lab.node("ha2")?.get("/api/v1/events")?)?;
-    let taken =
-        events["events"].as_array().and_then(|all| all.iter().rfind(|e| e["event"] == "vip.acquired"));
-    Ok(taken.and_then(|taken| taken["id"].as_u64()).ok_or("there is no such event")? / 1000)
+    let taken = events["events"]
+        .as_array()
+        .and_then(|all| all.iter().rfind(|e| e["event"] == "vip.acquired"));
+    Ok(taken
+        .and_then(|taken| taken["id"].as_u64())
+        .ok_or("there is no such event")?
+        / 1000)
 }
 
 fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
@@ -93,8 +108,14 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
             .observe(document.querySelector('main'), {{ subtree: true, childList: true, characterData: true }})"
     ))?;
     scene.node("ha1")?.kill9_daemon()?;
-    browser.wait_for("ha2 to be shown as the holder", "window.shownAt !== undefined")?;
-    let shown = browser.run("return window.shownAt")?.as_u64().ok_or("no time")?;
+    browser.wait_for(
+        "ha2 to be shown as the holder",
+        "window.shownAt !== undefined",
+    )?;
+    let shown = browser
+        .run("return window.shownAt")?
+        .as_u64()
+        .ok_or("no time")?;
     let delay = shown.saturating_sub(acquired(&scene.lab)?);
     eprintln!("the page shows the new holder after {delay} ms");
     assert!(delay < MAX_DELAY, "{delay} ms");
@@ -107,7 +128,10 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
         "the problem",
         "document.querySelector('#problems .degraded').textContent.includes('ha1 is unreachable')",
     )?;
-    browser.wait_for("the title to show the new holder", "document.title.startsWith('! vi_1 on ha2')")?;
+    browser.wait_for(
+        "the title to show the new holder",
+        "document.title.startsWith('! vi_1 on ha2')",
+    )?;
     take_pictures(&browser)?;
     assert_no_errors(&browser)
 }
@@ -120,7 +144,11 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
     let ha2 = scene.node("ha2")?;
     let button = "button[data-name='myweb/web1'][data-state='drain']";
     let shown = format!("document.querySelector(\"{button}\").checkVisibility()");
-    assert_eq!(browser.run(&format!("return {shown}"))?, false, "the buttons are hidden without a token");
+    assert_eq!(
+        browser.run(&format!("return {shown}"))?,
+        false,
+        "the buttons are hidden without a token"
+    );
     let drain = |token: &str| -> Outcome {
         browser.write("#controls input", token)?;
         browser.click("#controls form button")?;
@@ -129,17 +157,27 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
     };
     drain("a-token-that-is-wrong")?;
     let result = "document.querySelector('#result').textContent";
-    browser.wait_for("the refusal", &format!("{result} === 'Refused: the token is wrong.'"))?;
+    browser.wait_for(
+        "the refusal",
+        &format!("{result} === 'Refused: the token is wrong.'"),
+    )?;
     assert_eq!(backend(ha2, "web1")?["admin"], "ready");
-    assert_eq!(browser.run(&format!("return {shown}"))?, false, "the wrong token is forgotten");
+    assert_eq!(
+        browser.run(&format!("return {shown}"))?,
+        false,
+        "the wrong token is forgotten"
+    );
     let errors = browser.console()?;
-    assert!(errors.len() == 1 && errors[0].contains("401"), "{errors:#?}");
+    assert!(
+        errors.len() == 1 && errors[0].contains("401"),
+        "{errors:#?}"
+    );
 
     drain(TOKEN)?;
     browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
-    scene
-        .lab
-        .wait_for("the override", PATIENCE, || backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain"))?;
+    scene.lab.wait_for("the override", PATIENCE, || {
+        backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain")
+    })?;
     browser.wait_for(
         "the override on the page",
         "document.querySelector('.service .changed')?.textContent === 'drain'",
@@ -150,7 +188,10 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
 
     browser.click("button[data-name='ha1'][data-state='drain']")?;
     browser.click("#confirm-yes")?;
-    browser.wait_for("ha2 to be shown as the holder", &format!("{HOLDER} === 'ha2'"))?;
+    browser.wait_for(
+        "ha2 to be shown as the holder",
+        &format!("{HOLDER} === 'ha2'"),
+    )?;
     assert_no_errors(&browser)
 }
 
@@ -169,15 +210,24 @@ fn a_vip_can_be_moved_to_another_node_and_back(sandbox: Sandbox) -> Outcome {
     browser.write("#controls input", TOKEN)?;
     browser.click("#controls form button")?;
     browser.click(button)?;
-    assert_eq!(browser.run("return document.querySelector('#confirm-node').textContent")?, "ha2");
+    assert_eq!(
+        browser.run("return document.querySelector('#confirm-node').textContent")?,
+        "ha2"
+    );
     browser.click("#confirm-no")?;
     assert_eq!(browser.run(&format!("return {HOLDER}"))?, "ha1");
 
     browser.click(button)?;
     browser.click("#confirm-yes")?;
     let result = "document.querySelector('#result').textContent";
-    browser.wait_for("the answer", &format!("{result} === 'vi_1: holder ha2 for 10m.'"))?;
-    browser.wait_for("ha2 to be shown as the holder", &format!("{HOLDER} === 'ha2'"))?;
+    browser.wait_for(
+        "the answer",
+        &format!("{result} === 'vi_1: holder ha2 for 10m.'"),
+    )?;
+    browser.wait_for(
+        "ha2 to be shown as the holder",
+        &format!("{HOLDER} === 'ha2'"),
+    )?;
     browser.wait_for(
         "the override",
         "document.querySelector('.vip').textContent.includes('moved to ha2 by an operator')",
@@ -187,8 +237,14 @@ fn a_vip_can_be_moved_to_another_node_and_back(sandbox: Sandbox) -> Outcome {
     browser.click(button)?;
     browser.click("#confirm-node option[value='']")?;
     browser.click("#confirm-yes")?;
-    browser.wait_for("the answer", &format!("{result} === 'vi_1: holder by priority.'"))?;
-    browser.wait_for("ha1 to be shown as the holder", &format!("{HOLDER} === 'ha1'"))?;
+    browser.wait_for(
+        "the answer",
+        &format!("{result} === 'vi_1: holder by priority.'"),
+    )?;
+    browser.wait_for(
+        "ha1 to be shown as the holder",
+        &format!("{HOLDER} === 'ha1'"),
+    )?;
 
     // ha1 is the only candidate now.
     browser.click("button[data-name='ha2'][data-state='drain']")?;
@@ -217,12 +273,17 @@ fn without_scripts_it_shows_tables_and_reloads_itself(sandbox: Sandbox) -> Outco
         return Ok(());
     }
     let (_scene, browser) = start(sandbox)?;
-    browser.devtools("Emulation.setScriptExecutionDisabled", &json!({ "value": true }))?;
+    browser.devtools(
+        "Emulation.setScriptExecutionDisabled",
+        &json!({ "value": true }),
+    )?;
     browser.open(PAGE)?;
     // WebDriver can still run scripts.
     browser.wait_for("the holder", &format!("{HOLDER} === 'ha1'"))?;
     let shown = |selector: &str| {
-        browser.run(&format!("return document.querySelector(\"{selector}\").checkVisibility()"))
+        browser.run(&format!(
+            "return document.querySelector(\"{selector}\").checkVisibility()"
+        ))
     };
     assert_eq!(shown("#nodes table")?, true);
     assert_eq!(shown(".service table")?, true);
@@ -233,7 +294,9 @@ fn without_scripts_it_shows_tables_and_reloads_itself(sandbox: Sandbox) -> Outco
 
 /// Takes screenshots with the buttons for operators.
 fn take_operator_pictures(browser: &Browser, button: &str) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else { return Ok(()) };
+    let Ok(folder) = env::var(PICTURES) else {
+        return Ok(());
+    };
     browser.screenshot(&Path::new(&folder).join("page-operator.png"))?;
     browser.click(button)?;
     browser.screenshot(&Path::new(&folder).join("page-move.png"))?;
@@ -242,14 +305,20 @@ fn take_operator_pictures(browser: &Browser, button: &str) -> Outcome {
 
 /// Takes the screenshots of the guide.
 fn take_pictures(browser: &Browser) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else { return Ok(()) };
+    let Ok(folder) = env::var(PICTURES) else {
+        return Ok(());
+    };
     let folder = Path::new(&folder);
     // The plots need some data.
     browser.wait(Duration::from_secs(30))?;
     let take = |scheme: &str, width: u32, height: u32, mobile: bool| -> Outcome {
         let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
-        browser.devtools("Emulation.setEmulatedMedia", &json!({ "features": features }))?;
-        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
+        browser.devtools(
+            "Emulation.setEmulatedMedia",
+            &json!({ "features": features }),
+        )?;
+        let metrics =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
         browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
         let device = if mobile { "phone" } else { "desk" };
         browser.screenshot(&folder.join(format!("page-{scheme}-{device}.png")))
@@ -258,5 +327,7 @@ fn take_pictures(browser: &Browser) -> Outcome {
     take("dark", 1180, 780, false)?;
     take("light", 390, 844, true)?;
     take("dark", 390, 844, true)?;
-    browser.devtools("Emulation.clearDeviceMetricsOverride", &json!({})).map(drop)
+    browser
+        .devtools("Emulation.clearDeviceMetricsOverride", &json!({}))
+        .map(drop)
 }

@@ -1,4 +1,5 @@
-//! What `chinthe status` reports when something is wrong: the kind, the names and the reason, on each node that can know it.
+//! What `chinthe status` reports when something is wrong: the kind, the names and the reason, on
+//! each node that can know it.
 
 use std::fs;
 use std::io::{self, Write};
@@ -52,14 +53,22 @@ fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbo
     let mut seen = Vec::new();
     let mut watch = |duration: Duration| {
         holds_within(duration, || {
-            seen.extend(scene.lab.nodes().iter().flat_map(|node| problems(node).unwrap_or_default()));
+            seen.extend(
+                scene
+                    .lab
+                    .nodes()
+                    .iter()
+                    .flat_map(|node| problems(node).unwrap_or_default()),
+            );
             false
         });
     };
     watch(Duration::from_secs(6));
     scene.moves_to("ha2", |lab| {
-        operate(lab.node("ha1")?, &["move", "vi_1", "ha2"])
-            .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })
+        operate(lab.node("ha1")?, &["move", "vi_1", "ha2"]).map_err(|error| LabError::Answer {
+            node: "ha1".into(),
+            problem: error.to_string(),
+        })
     })?;
     watch(Duration::from_secs(3));
     assert_eq!(seen, []);
@@ -97,11 +106,20 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
     let seeds = "seeds = [\"192.168.56.21\", \"192.168.56.22\"]";
     let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
     assert!(POST.contains(seeds) && POST.contains(nodes), "{POST}");
-    let text = POST.replace(seeds, "seeds = [\"192.168.56.21\"]").replace(nodes, "");
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let text = POST
+        .replace(seeds, "seeds = [\"192.168.56.21\"]")
+        .replace(nodes, "");
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let secret: PathBuf = ha2.secret().with_extension("other");
-    let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&secret)?;
+    let mut file = fs::OpenOptions::new()
+        .create_new(true)
+        .write(true)
+        .mode(0o600)
+        .open(&secret)?;
     file.write_all(b"another secret of more than thirty-two bytes")?;
     ha1.start()?;
     ha2.start_with(|command| {
@@ -110,18 +128,38 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
             .args(["run", "--node", "ha2", "--config"])
             .arg(ha2.config());
     })?;
-    await_problem(&lab, "ha1", "peer_refused", &["192.168.56.22", "another secret"])?;
+    await_problem(
+        &lab,
+        "ha1",
+        "peer_refused",
+        &["192.168.56.22", "another secret"],
+    )?;
     let events = lab.node("ha1")?.command().arg("events").succeed()?;
-    assert!(events.lines().any(|line| line.contains("peer.refused") && line.contains("from=")), "{events}");
-    await_problem(&lab, "ha2", "peer_refused", &["192.168.56.21", "another secret"])
+    assert!(
+        events
+            .lines()
+            .any(|line| line.contains("peer.refused") && line.contains("from=")),
+        "{events}"
+    );
+    await_problem(
+        &lab,
+        "ha2",
+        "peer_refused",
+        &["192.168.56.21", "another secret"],
+    )
 }
 
 fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
     let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
-    let lab = scene::post(sandbox).config(with(nodes, "")).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(with(nodes, ""))
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         node.start_with(|command| {
-            command.args(["run", "--node", "web", "--config"]).arg(node.config());
+            command
+                .args(["run", "--node", "web", "--config"])
+                .arg(node.config());
         })?;
     }
     await_problem(&lab, "ha1", "name_taken", &["`web`", "192.168.56.22"])?;
@@ -132,20 +170,35 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
     let track = "track = [{ service = \"myweb\", weight = 2 }";
     let check = "[[check]]\nname = \"disk\"\ncommand = [\"/bin/sh\", \"-c\", \"exit $(cat /run/chinthe/result || echo 0)\"]\n\
                  interval = \"200ms\"\nfall = 2\nrise = 1\n\n[[vip]]";
-    let text = POST.replace(track, &format!("{track}, {{ check = \"disk\", weight = -10 }}"));
+    let text = POST.replace(
+        track,
+        &format!("{track}, {{ check = \"disk\", weight = -10 }}"),
+    );
     let text = text.replacen("[[vip]]", check, 1);
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
-    scene.lab.wait_for("the first result of the check", PATIENCE, || {
-        scene.node("ha1").is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
-    })?;
+    scene
+        .lab
+        .wait_for("the first result of the check", PATIENCE, || {
+            scene
+                .node("ha1")
+                .is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
+        })?;
     let result = scene.node("ha1")?.machine().run_folder().join("result");
     fs::write(&result, "7")?;
     for node in ["ha1", "ha2"] {
-        await_problem(&scene.lab, node, "check_fails", &["check `disk` fails on `ha1`: exit status 7"])?;
+        await_problem(
+            &scene.lab,
+            node,
+            "check_fails",
+            &["check `disk` fails on `ha1`: exit status 7"],
+        )?;
     }
     let log = scene.node("ha1")?.log_text();
-    assert!(log.contains("check.down check=\"disk\" from=\"up\" reason=\"exit status 7\""), "{log}");
+    assert!(
+        log.contains("check.down check=\"disk\" from=\"up\" reason=\"exit status 7\""),
+        "{log}"
+    );
     fs::write(&result, "0")?;
     await_none(&scene.lab, &["ha1", "ha2"])
 }
@@ -167,7 +220,12 @@ fn messages_that_arrive_in_one_direction_only_are_reported(sandbox: Sandbox) -> 
     let scene = scene::start(sandbox)?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     scene.lab.cut("ha2", "ha1")?;
-    await_problem(&scene.lab, "ha2", "one_way_traffic", &["`ha1` receives nothing from `ha2`"])?;
+    await_problem(
+        &scene.lab,
+        "ha2",
+        "one_way_traffic",
+        &["`ha1` receives nothing from `ha2`"],
+    )?;
     await_problem(&scene.lab, "ha1", "member_lost", &["`ha2` is unreachable"])?;
     scene.lab.heal("ha2", "ha1")?;
     await_none(&scene.lab, &["ha1", "ha2"])
@@ -179,28 +237,43 @@ fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcom
     let lab = scene::post(sandbox).config(config).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?.namespace();
-    let open = || client.within(|| TcpStream::connect_timeout(&TARGET.into(), Duration::from_secs(1)));
+    let open =
+        || client.within(|| TcpStream::connect_timeout(&TARGET.into(), Duration::from_secs(1)));
     let connections: Vec<_> = (0..12).filter_map(|_| open().ok()).collect();
     let source = format!("most of them from {}", lab.machine("client")?.address());
     for node in ["ha1", "ha2"] {
-        await_problem(&lab, node, "connection_limit", &["`myweb`", "`ha1`", &source])?;
+        await_problem(
+            &lab,
+            node,
+            "connection_limit",
+            &["`myweb`", "`ha1`", &source],
+        )?;
     }
     drop(connections);
     await_none(&lab, &["ha1", "ha2"])
 }
 
 fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbox) -> Outcome {
-    let config = with("interval = \"2s\", fall = 3", "interval = \"200ms\", fall = 2");
+    let config = with(
+        "interval = \"2s\", fall = 3",
+        "interval = \"200ms\", fall = 2",
+    );
     let lab = scene::post(sandbox).config(config).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let daemon = lab.node("ha1")?.daemon()?;
-    let is_free = |number: &u64| !Path::new(&format!("/proc/{}/fd/{number}", daemon.as_raw_pid())).exists();
-    // Each connection needs two descriptors, and stays open because its request is incomplete. Three take them all.
+    let is_free =
+        |number: &u64| !Path::new(&format!("/proc/{}/fd/{number}", daemon.as_raw_pid())).exists();
+    // Each connection needs two descriptors, and stays open because its request is incomplete.
+    // Three take them all.
     let current = (0..).filter(is_free).nth(6);
     let limit = |limit| as_user_of(daemon, || prlimit(Some(daemon), Resource::Nofile, limit));
-    let before = limit(Rlimit { current, maximum: Some(20_000) })??;
+    let before = limit(Rlimit {
+        current,
+        maximum: Some(20_000),
+    })??;
     let client = lab.machine("client")?.namespace();
-    let connect = || client.within(|| TcpStream::connect_timeout(&TARGET.into(), Duration::from_secs(1)));
+    let connect =
+        || client.within(|| TcpStream::connect_timeout(&TARGET.into(), Duration::from_secs(1)));
     let connections: Vec<_> = (0..10).filter_map(|_| connect().ok()).collect();
     for node in ["ha1", "ha2"] {
         await_problem(&lab, node, "out_of_resources", &["`ha1`"])?;
@@ -208,18 +281,28 @@ fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbo
     // Several health checks could not be started meanwhile.
     holds_within(Duration::from_secs(2), || false);
     let reported = problems(lab.node("ha2")?)?;
-    assert!(reported.iter().all(|(kind, _)| kind != "backend_down"), "{reported:?}");
+    assert!(
+        reported.iter().all(|(kind, _)| kind != "backend_down"),
+        "{reported:?}"
+    );
     drop(connections);
     limit(before)??;
     await_none(&lab, &["ha1", "ha2"])
 }
 
-/// Runs `action` in a thread with the user of another process. In a container, root may not change the limits of other users.
+/// Runs `action` in a thread with the user of another process. In a container, root may not change
+/// the limits of other users.
 fn as_user_of<T: Send>(process: Pid, action: impl FnOnce() -> T + Send) -> io::Result<T> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let id = |field| {
-        let ids = status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default();
-        ids.split_whitespace().next().and_then(|id| id.parse().ok()).unwrap_or_default()
+        let ids = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field))
+            .unwrap_or_default();
+        ids.split_whitespace()
+            .next()
+            .and_then(|id| id.parse().ok())
+            .unwrap_or_default()
     };
     let (user, group) = (Uid::from_raw(id("Uid:")), Gid::from_raw(id("Gid:")));
     thread::scope(|scope| {
@@ -239,7 +322,12 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
     fs::write(ha2.config(), POST.replace("interface", "interfaces"))?;
     ha2.reload()?;
     for node in ["ha1", "ha2"] {
-        await_problem(&scene.lab, node, "reload_refused", &["`ha2`", "unknown key `interfaces`"])?;
+        await_problem(
+            &scene.lab,
+            node,
+            "reload_refused",
+            &["`ha2`", "unknown key `interfaces`"],
+        )?;
     }
     fs::write(ha2.config(), POST)?;
     ha2.reload()?;
@@ -249,16 +337,24 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
 fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
                    backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene =
+        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
     let (ha1, mut clients) = (scene.node("ha1")?, Vec::new());
-    let is_full = |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
-    Ok(scene.lab.wait_for("the status to name the limit", PATIENCE, || {
-        // The first client that is served keeps its connection.
-        if clients.len() < 200 {
-            clients.extend(ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:81")));
-        }
-        problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
-    })?)
+    let is_full =
+        |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
+    Ok(scene
+        .lab
+        .wait_for("the status to name the limit", PATIENCE, || {
+            // The first client that is served keeps its connection.
+            if clients.len() < 200 {
+                clients.extend(
+                    ha1.machine()
+                        .namespace()
+                        .within(|| TcpStream::connect("127.0.0.1:81")),
+                );
+            }
+            problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
+        })?)
 }
 
 fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sandbox) -> Outcome {
@@ -269,10 +365,18 @@ fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sand
     scene.node("ha1")?.kill9_daemon()?;
     let mut kinds = Vec::new();
     scene.lab.wait_for("the VIP to be reported", PATIENCE, || {
-        kinds.extend(problems(ha2).unwrap_or_default().into_iter().map(|(kind, _)| kind));
+        kinds.extend(
+            problems(ha2)
+                .unwrap_or_default()
+                .into_iter()
+                .map(|(kind, _)| kind),
+        );
         kinds.iter().any(|kind| kind == "vip_without_holder")
     })?;
-    assert!(kinds.iter().all(|kind| kind != "node_starting"), "{kinds:?}");
+    assert!(
+        kinds.iter().all(|kind| kind != "node_starting"),
+        "{kinds:?}"
+    );
     Ok(())
 }
 
@@ -281,15 +385,35 @@ fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandb
     await_none(&lab, &["ha1", "ha2"])?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let shows = |open: usize| {
-        let text = ha2.command().arg("status").output().map(|output| output.stdout).unwrap_or_default();
+        let text = ha2
+            .command()
+            .arg("status")
+            .output()
+            .map(|output| output.stdout)
+            .unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let of_backends = rows.clone().filter(|row| row.len() > 6 && row[0].starts_with("web"));
-        of_backends.filter_map(|row| row[6].parse::<usize>().ok()).sum::<usize>() == open
-            && rows.into_iter().any(|row| row == ["myweb", &open.to_string()])
-            && ha2.get("/").is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
+        let rows = text
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let of_backends = rows
+            .clone()
+            .filter(|row| row.len() > 6 && row[0].starts_with("web"));
+        of_backends
+            .filter_map(|row| row[6].parse::<usize>().ok())
+            .sum::<usize>()
+            == open
+            && rows
+                .into_iter()
+                .any(|row| row == ["myweb", &open.to_string()])
+            && ha2
+                .get("/")
+                .is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
     };
-    let connect = |_| ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:80"));
+    let connect = |_| {
+        ha1.machine()
+            .namespace()
+            .within(|| TcpStream::connect("127.0.0.1:80"))
+    };
     let clients = (0..3).map(connect).collect::<Result<Vec<_>, _>>()?;
     lab.wait_for("ha2 to show three connections", PATIENCE, || shows(3))?;
     drop(clients);

@@ -25,10 +25,17 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         return Ok(());
     }
     let text = file(&[SEED], "2s", ADMIN);
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(5).config(ConfigSource::Text(text)).start()?;
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(5)
+        .config(ConfigSource::Text(text))
+        .start()?;
     let folder = lab.logs().with_file_name("prometheus");
-    let targets: Vec<String> =
-        lab.nodes().iter().map(|node| format!("'{}:7781'", node.machine().address())).collect();
+    let targets: Vec<String> = lab
+        .nodes()
+        .iter()
+        .map(|node| format!("'{}:7781'", node.machine().address()))
+        .collect();
     let prometheus = Prometheus::start(
         &folder,
         &format!(
@@ -39,27 +46,48 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         let mut last = None;
-        let seen = scene.lab.wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
-            last = Prometheus::number(query);
-            last.is_some_and(|number| (number - wanted).abs() < 0.1)
-        });
+        let seen = scene
+            .lab
+            .wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
+                last = Prometheus::number(query);
+                last.is_some_and(|number| (number - wanted).abs() < 0.1)
+            });
         if seen.is_err() {
-            eprintln!("{query}: {last:?}\n{}", fs::read_to_string(folder.join("log")).unwrap_or_default());
+            eprintln!(
+                "{query}: {last:?}\n{}",
+                fs::read_to_string(folder.join("log")).unwrap_or_default()
+            );
         }
         seen
     };
     sees("all five nodes", "count(up == 1)", 5.0)?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;
-    sees("ha1 active", "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})", 1.0)?;
-    sees("five members on each node", "min(chinthe_cluster_members{state=\"alive\"})", 5.0)?;
+    sees(
+        "ha1 active",
+        "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})",
+        1.0,
+    )?;
+    sees(
+        "five members on each node",
+        "min(chinthe_cluster_members{state=\"alive\"})",
+        5.0,
+    )?;
 
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    sees("ha2 active", "sum(chinthe_vip_active{instance=\"192.168.56.22:7781\"})", 1.0)?;
+    sees(
+        "ha2 active",
+        "sum(chinthe_vip_active{instance=\"192.168.56.22:7781\"})",
+        1.0,
+    )?;
     sees("four nodes", "count(up == 1)", 4.0)?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     sees("all five nodes again", "count(up == 1)", 5.0)?;
-    sees("ha1 active again", "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})", 1.0)?;
+    sees(
+        "ha1 active again",
+        "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})",
+        1.0,
+    )?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;
     drop(prometheus);
     Ok(())
@@ -77,12 +105,19 @@ fn promtool_accepts_the_metrics(sandbox: Sandbox) -> Outcome {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let mut input = promtool.stdin.take().ok_or_else(|| io::Error::other("no way in"))?;
+        let mut input = promtool
+            .stdin
+            .take()
+            .ok_or_else(|| io::Error::other("no way in"))?;
         input.write_all(node.metrics()?.as_bytes())?;
         drop(input);
         let output = promtool.wait_with_output()?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success() && said.trim().is_empty(), "{}:\n{said}", node.name());
+        assert!(
+            output.status.success() && said.trim().is_empty(),
+            "{}:\n{said}",
+            node.name()
+        );
     }
     Ok(())
 }
@@ -92,8 +127,14 @@ fn the_rules_pass_their_own_tests() -> Outcome {
         return Ok(());
     }
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
-    for arguments in [["check", "rules", "rules.yml"], ["test", "rules", "rules-test.yml"]] {
-        Command::new("promtool").args(arguments).current_dir(&folder).succeed()?;
+    for arguments in [
+        ["check", "rules", "rules.yml"],
+        ["test", "rules", "rules-test.yml"],
+    ] {
+        Command::new("promtool")
+            .args(arguments)
+            .current_dir(&folder)
+            .succeed()?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Queries of public dashboards for haproxy's and keepalived's exporters, on a cluster with both compatibility options. Each query has
-//! a result with the labels that the dashboards use, except for the metrics that dashboards/README.md lists as missing. Those must
-//! not exist.
+//! Queries of public dashboards for haproxy's and keepalived's exporters, on a cluster with both
+//! compatibility options. Each query has a result with the labels that the dashboards use, except
+//! for the metrics that dashboards/README.md lists as missing. Those must not exist.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -47,12 +47,16 @@ impl Thing {
     fn asks(self) -> (&'static str, &'static str, &'static [&'static str]) {
         match self {
             Self::Process => ("haproxy_process_", "instance=\"$host\"", &["instance"]),
-            Self::Frontend => {
-                ("haproxy_frontend_", "proxy=~\"$frontend\",instance=\"$host\"", &["instance", "proxy"])
-            }
-            Self::Backend => {
-                ("haproxy_backend_", "proxy=~\"$backend\",instance=\"$host\"", &["instance", "proxy"])
-            }
+            Self::Frontend => (
+                "haproxy_frontend_",
+                "proxy=~\"$frontend\",instance=\"$host\"",
+                &["instance", "proxy"],
+            ),
+            Self::Backend => (
+                "haproxy_backend_",
+                "proxy=~\"$backend\",instance=\"$host\"",
+                &["instance", "proxy"],
+            ),
             Self::Server => (
                 "haproxy_server_",
                 "proxy=~\"$backend\",server=~\"$server\",instance=\"$host\"",
@@ -161,7 +165,8 @@ const COMBINED: [&str; 12] = [
     "sum(increase(keepalived_become_master_total[10m])) by (iname, intf)",
 ];
 
-/// Metrics of the keepalived exporter. All but the first have the labels `iname`, `intf` and `vrid`.
+/// Metrics of the keepalived exporter. All but the first have the labels `iname`, `intf` and
+/// `vrid`.
 const KEEPALIVED: [&str; 8] = [
     "keepalived_up",
     "keepalived_vrrp_state",
@@ -188,8 +193,11 @@ pub(crate) fn judge(began: Instant) -> Result<Vec<String>, Box<dyn Error>> {
         }
     }
     for name in KEEPALIVED {
-        let labels: &[&str] =
-            if name == "keepalived_up" { &["instance"] } else { &["instance", "iname", "intf", "vrid"] };
+        let labels: &[&str] = if name == "keepalived_up" {
+            &["instance"]
+        } else {
+            &["instance", "iname", "intf", "vrid"]
+        };
         queries.extend(forms(name, "instance=~\".+\"", labels));
     }
     queries.extend(COMBINED.iter().map(|query| ((*query).to_owned(), &[][..])));
@@ -198,25 +206,39 @@ pub(crate) fn judge(began: Instant) -> Result<Vec<String>, Box<dyn Error>> {
     for (query, labels) in &queries {
         match series(&filled(query), false, began) {
             Err(error) => wrong.push(error),
-            Ok(all) if !all.iter().any(has_number) => wrong.push(format!("nothing: {}", filled(query))),
+            Ok(all) if !all.iter().any(has_number) => {
+                wrong.push(format!("nothing: {}", filled(query)))
+            }
             Ok(all) => {
-                let missing =
-                    labels.iter().filter(|label| all.iter().any(|one| one["metric"][label].is_null()));
+                let missing = labels
+                    .iter()
+                    .filter(|label| all.iter().any(|one| one["metric"][label].is_null()));
                 wrong.extend(missing.map(|label| format!("no label `{label}`: {query}")));
             }
         }
     }
     eprintln!("public boards: {} queries", queries.len());
     for (family, label) in CHOICES {
-        let offered = series(&filled(&format!("group by ({label}) ({family})")), true, began)?;
+        let offered = series(
+            &filled(&format!("group by ({label}) ({family})")),
+            true,
+            began,
+        )?;
         if offered.is_empty() || offered.iter().any(|one| one["metric"][label].is_null()) {
             wrong.push(format!("nothing to choose: {family}, {label}"));
         }
     }
     let there = names()?;
     let unanswered = unanswered()?;
-    wrong.extend(unanswered.intersection(&there).map(|name| format!("{name} is listed as not being there")));
-    eprintln!("public boards: {} families without a true number", unanswered.len());
+    wrong.extend(
+        unanswered
+            .intersection(&there)
+            .map(|name| format!("{name} is listed as not being there")),
+    );
+    eprintln!(
+        "public boards: {} families without a true number",
+        unanswered.len()
+    );
     assert!(unanswered.len() > 40, "{unanswered:?}");
     Ok(wrong)
 }
@@ -232,19 +254,32 @@ fn forms(
     }
     let by = labels.join(", ");
     ["rate", "irate"]
-        .map(|rate| (format!("sum({rate}({name}{{{chosen}}}[$interval])) by ({by})"), labels))
+        .map(|rate| {
+            (
+                format!("sum({rate}({name}{{{chosen}}}[$interval])) by ({by})"),
+                labels,
+            )
+        })
         .into()
 }
 
 fn filled(query: &str) -> String {
-    CHOSEN.iter().fold(query.to_owned(), |query, (name, value)| query.replace(name, value))
+    CHOSEN
+        .iter()
+        .fold(query.to_owned(), |query, (name, value)| {
+            query.replace(name, value)
+        })
 }
 
-/// The missing metrics according to dashboards/README.md. Its text blocks have a prefix, followed by the rest of each name.
+/// The missing metrics according to dashboards/README.md. Its text blocks have a prefix, followed
+/// by the rest of each name.
 fn unanswered() -> Result<BTreeSet<String>, Box<dyn Error>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards/README.md");
     let text = fs::read_to_string(path)?;
-    let blocks = text.split("```text\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let blocks = text
+        .split("```text\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
     let mut names = BTreeSet::new();
     let mut prefix = "";
     for word in blocks.flat_map(str::split_whitespace) {

@@ -20,7 +20,9 @@ use crate::support::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_reports_the_trace_of_the_latest_failover),
     test_fn!(a_failover_is_one_trace_of_all_nodes),
-    test_fn!(a_collector_that_never_answers_delays_nothing).heavy().within(Duration::from_secs(900)),
+    test_fn!(a_collector_that_never_answers_delays_nothing)
+        .heavy()
+        .within(Duration::from_secs(900)),
 ];
 
 /// The address of the collector in the lab's hub.
@@ -36,7 +38,8 @@ struct Collector {
 }
 
 impl Collector {
-    /// Starts the collector in the lab's hub, with its files in `folder`. `None` if it isn't installed and not required.
+    /// Starts the collector in the lab's hub, with its files in `folder`. `None` if it isn't
+    /// installed and not required.
     fn start(folder: &Path) -> Result<Option<Self>, Box<dyn Error>> {
         fs::create_dir(folder)?;
         let output = folder.join("log");
@@ -49,7 +52,14 @@ impl Collector {
                 "--otlp-grpc-endpoint",
                 "127.0.0.1:4317",
             ])
-            .args(["--exporter", "blackhole", "--debug-log", "traces", "--debug-log-verbosity", "detailed"])
+            .args([
+                "--exporter",
+                "blackhole",
+                "--debug-log",
+                "traces",
+                "--debug-log-verbosity",
+                "detailed",
+            ])
             .arg("--pid-file")
             .arg(folder.join("pid"))
             .stdin(Stdio::null())
@@ -60,7 +70,9 @@ impl Collector {
             Ok(process) => {
                 let collector = Self { process, output };
                 // Spans from before the collector's start are lost.
-                if holds_within(PATIENCE, || TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()) {
+                if holds_within(PATIENCE, || {
+                    TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()
+                }) {
                     Ok(Some(collector))
                 } else {
                     Err(format!("{COLLECTOR} doesn't listen").into())
@@ -99,9 +111,13 @@ fn read(output: &str) -> Vec<BTreeMap<String, String>> {
         } else if let (Some(span), Some((name, value))) = (spans.last_mut(), line.split_once(':')) {
             let name = name.trim_start_matches("-> ").trim();
             // `Str(ha2)`
-            let value = value.trim().trim_start_matches("Str(").trim_end_matches(')');
+            let value = value
+                .trim()
+                .trim_start_matches("Str(")
+                .trim_end_matches(')');
             // The fields of a span's events follow its own.
-            span.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+            span.entry(name.to_owned())
+                .or_insert_with(|| value.to_owned());
         }
     }
     spans.retain(|span| span.contains_key("Trace ID"));
@@ -116,8 +132,15 @@ fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
         .program(CHINTHE)
         .nodes(nodes)
         // The many moves would otherwise be delayed by the damping of failbacks.
-        .config(ConfigSource::Text(file(&[SEED], "2s", "").replacen("[[vip]]\n", UNDAMPED, 1)))
-        .environment("OTEL_EXPORTER_OTLP_ENDPOINT", &format!("http://192.168.56.1:{PORT}"))
+        .config(ConfigSource::Text(file(&[SEED], "2s", "").replacen(
+            "[[vip]]\n",
+            UNDAMPED,
+            1,
+        )))
+        .environment(
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            &format!("http://192.168.56.1:{PORT}"),
+        )
         .environment("OTEL_BSP_SCHEDULE_DELAY", "100")
         .start()
 }
@@ -125,7 +148,9 @@ fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
 /// The term in which a node holds the VIP. It depends on who was ready first.
 fn term_of(scene: &Scene, holder: &str) -> Result<u32, Box<dyn std::error::Error>> {
     let term = scene.node(holder)?.status()?["vips"][0]["term"].as_u64();
-    Ok(term.and_then(|term| u32::try_from(term).ok()).ok_or("the status has no term")?)
+    Ok(term
+        .and_then(|term| u32::try_from(term).ok())
+        .ok_or("the status has no term")?)
 }
 
 /// Waits until the trace of `term` has these spans of these nodes with a common root.
@@ -133,7 +158,11 @@ fn await_trace(lab: &Lab, collector: &Collector, term: u32, wanted: &[(&str, &st
     let ids = FailoverTrace::of("myweb", "vi_1", term);
     let (trace, root) = (ids.trace.to_string(), ids.root.to_string());
     let spans = || -> Vec<_> {
-        collector.spans().into_iter().filter(|span| span.get("Trace ID") == Some(&trace)).collect()
+        collector
+            .spans()
+            .into_iter()
+            .filter(|span| span.get("Trace ID") == Some(&trace))
+            .collect()
     };
     let told = |spans: &[BTreeMap<String, String>]| -> BTreeSet<(String, String)> {
         let of = |span: &BTreeMap<String, String>| {
@@ -141,37 +170,63 @@ fn await_trace(lab: &Lab, collector: &Collector, term: u32, wanted: &[(&str, &st
         };
         spans.iter().filter_map(of).collect()
     };
-    let wanted: BTreeSet<(String, String)> =
-        wanted.iter().map(|(name, node)| ((*name).to_owned(), (*node).to_owned())).collect();
-    let complete = lab.wait_for("the whole trace", PATIENCE, || told(&spans()).is_superset(&wanted));
+    let wanted: BTreeSet<(String, String)> = wanted
+        .iter()
+        .map(|(name, node)| ((*name).to_owned(), (*node).to_owned()))
+        .collect();
+    let complete = lab.wait_for("the whole trace", PATIENCE, || {
+        told(&spans()).is_superset(&wanted)
+    });
     let spans = spans();
     eprintln!("the trace of term {term}: {:?}", told(&spans));
     complete?;
-    let (roots, children): (Vec<_>, Vec<_>) = spans.iter().partition(|span| span["Name"] == "failover");
+    let (roots, children): (Vec<_>, Vec<_>) =
+        spans.iter().partition(|span| span["Name"] == "failover");
     assert_eq!(roots.len(), 1, "{roots:#?}");
-    assert_eq!((&roots[0]["ID"], &roots[0]["Parent ID"]), (&root, &String::new()));
-    assert!(children.iter().all(|span| span["Parent ID"] == root), "{children:#?}");
+    assert_eq!(
+        (&roots[0]["ID"], &roots[0]["Parent ID"]),
+        (&root, &String::new())
+    );
+    assert!(
+        children.iter().all(|span| span["Parent ID"] == root),
+        "{children:#?}"
+    );
     Ok(())
 }
 
 /// Works without a collector, from status and events.
 fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outcome {
     let text = file(&[SEED], "2s", "");
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(text)).start()?;
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(3)
+        .config(ConfigSource::Text(text))
+        .start()?;
     let scene = Scene::watch(lab)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let term = term_of(&scene, "ha2")?;
     let trace = FailoverTrace::of("myweb", "vi_1", term);
     for name in ["ha2", "ha3"] {
         let node = scene.node(name)?;
-        let vip = || node.status().map(|status| status["vips"][0].clone()).unwrap_or_default();
-        scene.lab.wait_for(&format!("{name} to name the trace"), PATIENCE, || {
-            vip()["traceparent"] == trace.traceparent() && vip()["term"] == term
-        })?;
+        let vip = || {
+            node.status()
+                .map(|status| status["vips"][0].clone())
+                .unwrap_or_default()
+        };
+        scene
+            .lab
+            .wait_for(&format!("{name} to name the trace"), PATIENCE, || {
+                vip()["traceparent"] == trace.traceparent() && vip()["term"] == term
+            })?;
         let events: Value = serde_json::from_str(&node.get("/api/v1/events")?)?;
-        let told =
-            events["events"].as_array().and_then(|all| all.iter().rfind(|e| e["event"] == "vip.moved"));
-        assert_eq!(told.ok_or("it hasn't told")?["trace_id"], trace.trace.to_string(), "{events}");
+        let told = events["events"]
+            .as_array()
+            .and_then(|all| all.iter().rfind(|e| e["event"] == "vip.moved"));
+        assert_eq!(
+            told.ok_or("it hasn't told")?["trace_id"],
+            trace.trace.to_string(),
+            "{events}"
+        );
     }
     Ok(())
 }
@@ -179,19 +234,36 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
 /// One of four nodes dies, so three nodes report it.
 fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     let lab = traced(sandbox, 4)?;
-    let Some(collector) = Collector::start(&lab.logs().with_file_name("collector"))? else { return Ok(()) };
+    let Some(collector) = Collector::start(&lab.logs().with_file_name("collector"))? else {
+        return Ok(());
+    };
     let scene = Scene::watch(lab)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    let phases = ["failover", "detect", "elect", "assign", "announce", "first_connection"];
+    let phases = [
+        "failover",
+        "detect",
+        "elect",
+        "assign",
+        "announce",
+        "first_connection",
+    ];
     let of_ha2 = phases.map(|name| (name, "ha2"));
     let crash = [&of_ha2[..], &[("observe", "ha3"), ("observe", "ha4")]].concat();
     await_trace(&scene.lab, &collector, term_of(&scene, "ha2")?, &crash)?;
 
     // An override is a span of the receiving node, with the driver's work as a child.
-    scene.node("ha4")?.command().args(["drain", "myweb/web1"]).succeed()?;
+    scene
+        .node("ha4")?
+        .command()
+        .args(["drain", "myweb/web1"])
+        .succeed()?;
     let seen = scene.lab.wait_for("the operator's span", PATIENCE, || {
         let spans = collector.spans();
-        let of = |name: &str| spans.iter().find(|span| span.get("Name").is_some_and(|it| it == name));
+        let of = |name: &str| {
+            spans
+                .iter()
+                .find(|span| span.get("Name").is_some_and(|it| it == name))
+        };
         let told = of("admin.change").zip(of("driver.said"));
         told.is_some_and(|(outer, inner)| {
             inner["Parent ID"] == outer["ID"] && inner["Trace ID"] == outer["Trace ID"]
@@ -206,13 +278,23 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     await_trace(&scene.lab, &collector, term_of(&scene, "ha4")?, &planned)?;
     let counted = |stage: &str| {
         let series = format!("chinthe_trace_spans_total{{stage=\"{stage}\"}}");
-        scene.node("ha4").and_then(|node| node.metric(&series)).ok().flatten().unwrap_or_default()
+        scene
+            .node("ha4")
+            .and_then(|node| node.metric(&series))
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     };
-    scene.lab.wait_for("every span to be delivered", PATIENCE, || {
-        counted("ended") > 5.0 && (counted("ended") - counted("delivered")).abs() < 0.5
-    })?;
+    scene
+        .lab
+        .wait_for("every span to be delivered", PATIENCE, || {
+            counted("ended") > 5.0 && (counted("ended") - counted("delivered")).abs() < 0.5
+        })?;
     scene.lab.wait_for("the stop's span", PATIENCE, || {
-        collector.spans().iter().any(|span| span.get("Name").is_some_and(|name| name == "node.stop"))
+        collector
+            .spans()
+            .iter()
+            .any(|span| span.get("Name").is_some_and(|name| name == "node.stop"))
     })?;
     Ok(())
 }
@@ -224,9 +306,18 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let scene = Scene::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
-        move |lab: &Lab| lab.node("ha1")?.command().args([word, "--node", "ha1"]).succeed().map(drop)
+        move |lab: &Lab| {
+            lab.node("ha1")?
+                .command()
+                .args([word, "--node", "ha1"])
+                .succeed()
+                .map(drop)
+        }
     };
-    let memory = |node: &Node| node.metric("process_resident_memory_bytes").map(Option::unwrap_or_default);
+    let memory = |node: &Node| {
+        node.metric("process_resident_memory_bytes")
+            .map(Option::unwrap_or_default)
+    };
     let (mut longest, mut before) = (Duration::ZERO, [0.0; 2]);
     for round in 0..moves / 2 {
         let (_, away) = scene.moves_within(FAILOVER, "ha2", say("drain"))?;
@@ -234,7 +325,11 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
         scene.await_home()?;
         longest = longest.max(away).max(home);
         let turn = began + whole * (round + 1) / (moves / 2);
-        scene.lab.wait_for("the next move's turn", whole + PATIENCE, || Instant::now() >= turn)?;
+        scene
+            .lab
+            .wait_for("the next move's turn", whole + PATIENCE, || {
+                Instant::now() >= turn
+            })?;
         if round == moves / 10 {
             before = [memory(scene.node("ha1")?)?, memory(scene.node("ha2")?)?];
         }
@@ -254,5 +349,6 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// The memory of a full queue of spans, with some reserve for memory that isn't returned to the system.
+/// The memory of a full queue of spans, with some reserve for memory that isn't returned to the
+/// system.
 const SPANS_BYTES: f64 = 6.0 * 1024.0 * 1024.0;

@@ -1,4 +1,5 @@
-//! The fence: its effect on the VIP when daemon and guard hang or die together, and on all other traffic.
+//! The fence: its effect on the VIP when daemon and guard hang or die together, and on all other
+//! traffic.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -39,7 +40,9 @@ fn fenced(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
 fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error::Error>> {
     let scene = Scene::of(scene::impatient(sandbox).config(ConfigSource::Text(config.into())))?;
     for node in ["ha1", "ha2"] {
-        scene.lab.wait_for("the fence", PATIENCE, || is_fenced(&scene.lab, node).unwrap_or(false))?;
+        scene.lab.wait_for("the fence", PATIENCE, || {
+            is_fenced(&scene.lab, node).unwrap_or(false)
+        })?;
         assert!(has_table(scene.lab.machine(node)?)?);
     }
     Ok(scene)
@@ -57,14 +60,23 @@ fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome
     let silent = silent_after(&scene, "ha1", began);
     eprintln!("ha1 answered for another {silent:?}");
     assert!(silent < FAILOVER);
-    assert!(has_vip(scene.lab.machine("ha1")?), "its kernel has the address still, and says nothing");
+    assert!(
+        has_vip(scene.lab.machine("ha1")?),
+        "its kernel has the address still, and says nothing"
+    );
     // Other traffic is not blocked: the kernel still accepts connections for the frozen daemon.
     let door = SocketAddr::from((scene.lab.machine("ha1")?.address(), 80));
-    let reached =
-        scene.lab.machine("client")?.namespace().within(move || TcpStream::connect_timeout(&door, PATIENCE));
+    let reached = scene
+        .lab
+        .machine("client")?
+        .namespace()
+        .within(move || TcpStream::connect_timeout(&door, PATIENCE));
     assert!(reached.is_ok(), "{reached:?}");
     scene.lab.wait_for("the lease to end", PATIENCE, || {
-        scene.lab.machine("ha1").is_ok_and(|machine| !has_vip(machine))
+        scene
+            .lab
+            .machine("ha1")
+            .is_ok_and(|machine| !has_vip(machine))
     })?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
@@ -105,11 +117,16 @@ fn a_flushed_table_is_restored(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
     let machine = scene.lab.machine("ha1")?;
     delete_table(machine)?;
-    scene.lab.wait_for("the table to be back", PATIENCE, || has_table(machine).unwrap_or(false))?;
+    scene.lab.wait_for("the table to be back", PATIENCE, || {
+        has_table(machine).unwrap_or(false)
+    })?;
     assert!(is_fenced(&scene.lab, "ha1")?);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    assert!(silent_after(&scene, "ha1", began) < FAILOVER, "and it is as good as the first");
+    assert!(
+        silent_after(&scene, "ha1", began) < FAILOVER,
+        "and it is as good as the first"
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -118,7 +135,9 @@ fn a_repeatedly_removed_table_is_no_longer_restored(sandbox: Sandbox) -> Outcome
     let scene = fenced(sandbox)?;
     let machine = scene.lab.machine("ha1")?;
     for _ in 0..3 {
-        scene.lab.wait_for("the table", PATIENCE, || has_table(machine).unwrap_or(false))?;
+        scene.lab.wait_for("the table", PATIENCE, || {
+            has_table(machine).unwrap_or(false)
+        })?;
         delete_table(machine)?;
     }
     let ha1 = scene.node("ha1")?;
@@ -127,7 +146,9 @@ fn a_repeatedly_removed_table_is_no_longer_restored(sandbox: Sandbox) -> Outcome
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "off"
     })?;
-    let why = status["vips"][0]["fence_missing"].as_str().unwrap_or_default();
+    let why = status["vips"][0]["fence_missing"]
+        .as_str()
+        .unwrap_or_default();
     assert!(why.contains("again and again"), "{status}");
     assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"), "the VIP stays");
     scene.assert_one_answerer();
@@ -151,11 +172,15 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     let mut status = serde_json::Value::Null;
     lab.wait_for("ha1 to do without the fence", PATIENCE, || {
         status = ha1.status().unwrap_or_default();
-        let why = status["vips"][0]["fence_missing"].as_str().unwrap_or_default();
+        let why = status["vips"][0]["fence_missing"]
+            .as_str()
+            .unwrap_or_default();
         why.contains("7781") && why.contains("eth1")
     })?;
     assert_eq!(status["vips"][0]["fence"], "off");
-    lab.wait_for("ha1 to answer", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to answer", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     // The answers continue: fifty in a row take a second.
     let answers = || arp_monitor.spans().last().map_or(0, |span| span.answers);
     let before = answers();
@@ -190,9 +215,11 @@ fn a_stop_leaves_no_table(sandbox: Sandbox) -> Outcome {
     assert!(!has_table(ha1.machine())?);
     scene.await_holder("ha2", PATIENCE)?;
     ha2.kill9_daemon()?;
-    scene.lab.wait_for("the guard to take the table down", PATIENCE, || {
-        has_table(ha2.machine()).is_ok_and(|there| !there)
-    })?;
+    scene
+        .lab
+        .wait_for("the guard to take the table down", PATIENCE, || {
+            has_table(ha2.machine()).is_ok_and(|there| !there)
+        })?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -202,13 +229,23 @@ fn the_table_has_no_effect_after_a_crash(sandbox: Sandbox) -> Outcome {
     scene.node("ha2")?.terminate()?;
     let ha1 = scene.node("ha1")?;
     ha1.kill9_both()?;
-    assert!(has_table(ha1.machine())?, "a killed daemon leaves its table");
-    scene.lab.wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+    assert!(
+        has_table(ha1.machine())?,
+        "a killed daemon leaves its table"
+    );
+    scene
+        .lab
+        .wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
     let silent_since = Instant::now();
     ha1.machine().add_address(VIP, 32)?;
-    scene.lab.wait_for("the address to be of use again", PATIENCE, || {
-        scene.arp_monitor.last_answer("ha1").is_some_and(|at| at > silent_since)
-    })?;
+    scene
+        .lab
+        .wait_for("the address to be of use again", PATIENCE, || {
+            scene
+                .arp_monitor
+                .last_answer("ha1")
+                .is_some_and(|at| at > silent_since)
+        })?;
     assert!(has_table(ha1.machine())?);
     Ok(())
 }
@@ -221,21 +258,31 @@ fn another_interface_never_answers_for_the_vip(sandbox: Sandbox) -> Outcome {
     ha1.add_interface("eth2")?;
     // By default, Linux answers ARP for all its addresses on all interfaces.
     let asked = scene.arp_monitor.requests();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || scene.arp_monitor.requests() >= asked + 50)?;
+    scene.lab.wait_for("fifty more questions", PATIENCE, || {
+        scene.arp_monitor.requests() >= asked + 50
+    })?;
     let since = Instant::now();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || scene.arp_monitor.requests() >= asked + 100)?;
+    scene.lab.wait_for("fifty more questions", PATIENCE, || {
+        scene.arp_monitor.requests() >= asked + 100
+    })?;
     let answerers: Vec<String> = scene.arp_monitor.answerers(since).into_iter().collect();
     assert_eq!(answerers, ["ha1"]);
     // Check that nothing else prevents these answers.
     for _ in 0..3 {
-        scene.lab.wait_for("the table", PATIENCE, || has_table(ha1).unwrap_or(false))?;
+        scene
+            .lab
+            .wait_for("the table", PATIENCE, || has_table(ha1).unwrap_or(false))?;
         delete_table(ha1)?;
     }
-    scene.lab.wait_for("eth2 to answer, too", PATIENCE, || scene.arp_monitor.answerers(since).len() == 2)?;
+    scene.lab.wait_for("eth2 to answer, too", PATIENCE, || {
+        scene.arp_monitor.answerers(since).len() == 2
+    })?;
     Ok(())
 }
 
 fn delete(lab: &Lab, machine: &str) -> Result<(), LabError> {
-    delete_table(lab.machine(machine)?)
-        .map_err(|source: io::Error| LabError::System { doing: "delete the table".into(), source })
+    delete_table(lab.machine(machine)?).map_err(|source: io::Error| LabError::System {
+        doing: "delete the table".into(),
+        source,
+    })
 }

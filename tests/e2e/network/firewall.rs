@@ -1,4 +1,5 @@
-//! The host's firewall beside the rules of chinthe: listings, saved copies, reloads, and a host that forwards packets.
+//! The host's firewall beside the rules of chinthe: listings, saved copies, reloads, and a host
+//! that forwards packets.
 
 use std::error::Error;
 use std::fs;
@@ -33,7 +34,10 @@ const CONNECTIONS: usize = 20;
 /// The tables of chinthe, without the spare ones.
 fn tables(machine: &Machine) -> Vec<String> {
     let all = nft(machine, &["list", "tables"]).expect("nft starts");
-    all.lines().filter(|line| line.ends_with(" chinthe")).map(str::to_owned).collect()
+    all.lines()
+        .filter(|line| line.ends_with(" chinthe"))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Removes all rules of both nodes, and then loads what they had before.
@@ -53,13 +57,18 @@ fn replace(scene: &Scene, process: impl Fn() -> Option<Pid>) -> Outcome {
     let old = process().ok_or("the process does not run")?;
     kill_process(old, Signal::KILL)?;
     let is_replaced = || test_kill_process(old).is_err() && process().is_some();
-    Ok(scene.lab.wait_for("another process", PATIENCE, is_replaced)?)
+    Ok(scene
+        .lab
+        .wait_for("another process", PATIENCE, is_replaced)?)
 }
 
 /// The kernel's number for a spare table. It changes if the table is removed and added again.
 fn spare_handle(node: &Node, family: &str) -> Result<String, Box<dyn Error>> {
     let listing = nft(node.machine(), &["--handle", "list", "ruleset", family])?;
-    let line = listing.lines().find(|line| line.contains("chinthe_spare")).ok_or("no spare table")?;
+    let line = listing
+        .lines()
+        .find(|line| line.contains("chinthe_spare"))
+        .ok_or("no spare table")?;
     let (_, rest) = line.split_once("# handle ").ok_or("no handle")?;
     Ok(rest.chars().take_while(char::is_ascii_digit).collect())
 }
@@ -72,7 +81,12 @@ fn assert_all_survive(sessions: Sessions) {
 fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
-    let mut monitor = ha1.machine().command("nft").arg("monitor").stdout(Stdio::null()).spawn()?;
+    let mut monitor = ha1
+        .machine()
+        .command("nft")
+        .arg("monitor")
+        .stdout(Stdio::null())
+        .spawn()?;
     let (sessions, began) = (scene.lab.sessions(CONNECTIONS)?, Instant::now());
     reload_firewalls(&scene, &sessions)?;
 
@@ -82,18 +96,27 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
     assert_eq!(spare()?, before, "after an upgrade");
     replace(&scene, || ha1.forwarder().ok())?;
     assert_eq!(spare()?, before, "after a killed forwarder");
-    // A stopped forwarder can't install its rules again, so the time without them is as long as the test needs.
+    // A stopped forwarder can't install its rules again, so the time without them is as long as the
+    // test needs.
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     nft(ha1.machine(), &["flush", "ruleset"])?;
     scene.await_progress(&sessions)?;
     let flushed = Instant::now();
-    scene.lab.wait_for("a new client to be served", PATIENCE, || scene.client.answered_since(flushed))?;
+    scene
+        .lab
+        .wait_for("a new client to be served", PATIENCE, || {
+            scene.client.answered_since(flushed)
+        })?;
     kill_process(ha1.forwarder()?, Signal::CONT)?;
     await_table(&scene, ha1, "inet chinthe\n")?;
     assert_eq!(monitor.try_wait()?, None, "`nft monitor` has ended");
     monitor.kill().and_then(|()| monitor.wait())?;
-    let failed: Vec<_> =
-        scene.client.exchanges(began).into_iter().filter(|exchange| exchange.outcome.is_err()).collect();
+    let failed: Vec<_> = scene
+        .client
+        .exchanges(began)
+        .into_iter()
+        .filter(|exchange| exchange.outcome.is_err())
+        .collect();
     assert!(failed.is_empty(), "{failed:?}");
     assert_all_survive(sessions);
     Ok(())
@@ -111,7 +134,11 @@ fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbo
     let before = spare_handle(ha2, "ip6")?;
     ha2.command().arg("upgrade").succeed()?;
     replace(&scene, || ha2.guard().ok())?;
-    assert_eq!(spare_handle(ha2, "ip6")?, before, "after an upgrade and a killed guard");
+    assert_eq!(
+        spare_handle(ha2, "ip6")?,
+        before,
+        "after an upgrade and a killed guard"
+    );
     nft(ha2.machine(), &["flush", "ruleset"])?;
     scene.await_progress(&sessions)?;
     assert_all_survive(sessions);
@@ -123,12 +150,23 @@ fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox)
     let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
     let (ha1, began) = (scene.node("ha1")?, Instant::now());
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
+        ha1.processes("forwarder").is_empty()
+    })?;
     change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
     await_table(&scene, ha1, "inet chinthe_spare")?;
     scene.await_home()?;
-    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
-    assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);
+    let is_refused =
+        |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
+    assert_eq!(
+        scene
+            .client
+            .exchanges(began)
+            .iter()
+            .filter(is_refused)
+            .count(),
+        0
+    );
     Ok(())
 }
 
@@ -138,7 +176,9 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
     let kernel = file(ha1)?;
     let proxy = with(&kernel, "\"kernel\"", "'proxy'");
     change(ha1, &proxy)?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
+        ha1.processes("forwarder").is_empty()
+    })?;
     let began = Instant::now();
     for _ in 0..10 {
         for config in [&kernel, &proxy] {
@@ -146,10 +186,21 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
             ha1.command().arg("reload").succeed()?;
         }
     }
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
+        ha1.processes("forwarder").is_empty()
+    })?;
     scene.await_home()?;
-    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
-    assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);
+    let is_refused =
+        |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
+    assert_eq!(
+        scene
+            .client
+            .exchanges(began)
+            .iter()
+            .filter(is_refused)
+            .count(),
+        0
+    );
     Ok(())
 }
 
@@ -159,21 +210,26 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
     let saved = save_rules(&scene.lab, ha1)?;
     let await_removal = || {
         let has_only_fence = || tables(ha1.machine()) == ["table netdev chinthe"];
-        scene.lab.wait_for("the removal of the rules", PATIENCE, has_only_fence)
+        scene
+            .lab
+            .wait_for("the removal of the rules", PATIENCE, has_only_fence)
     };
 
     // The reload does not wait for a forwarder that hangs.
     let forwarder = ha1.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "\"proxy\""))?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || test_kill_process(forwarder).is_err())?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
+        test_kill_process(forwarder).is_err()
+    })?;
     await_removal()?;
 
     nft(ha1.machine(), &["--file", &saved])?;
     await_removal()?;
 
     ha1.kill9_both()?;
-    save_rules(&scene.lab, ha1).and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
+    save_rules(&scene.lab, ha1)
+        .and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
     ha1.start()?;
     await_removal()?;
     Ok(scene.await_home()?)
@@ -189,9 +245,13 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
     let other_shape = "delete table arp chinthe; add table arp chinthe; \
                        add chain arp chinthe output { type filter hook input priority 7; }";
     nft(ha1.machine(), &[other_shape])?;
-    let is_replaced =
-        || nft(ha1.machine(), &["list", "table", "arp", "chinthe"]).is_ok_and(|rules| rules.contains("drop"));
-    scene.lab.wait_for("the table to be replaced", PATIENCE, is_replaced)?;
+    let is_replaced = || {
+        nft(ha1.machine(), &["list", "table", "arp", "chinthe"])
+            .is_ok_and(|rules| rules.contains("drop"))
+    };
+    scene
+        .lab
+        .wait_for("the table to be replaced", PATIENCE, is_replaced)?;
     scene.await_progress(&sessions)?;
 
     // It can't replace one that another process owns.
@@ -203,7 +263,10 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
         .stdout(Stdio::null())
         .spawn()?;
     let mut input = owner.stdin.take().ok_or("nft has no input")?;
-    writeln!(input, "delete table arp chinthe; add table arp chinthe {{ flags owner; }}")?;
+    writeln!(
+        input,
+        "delete table arp chinthe; add table arp chinthe {{ flags owner; }}"
+    )?;
     scene.await_drained()?;
     drop(input);
     assert!(owner.wait()?.success());
@@ -215,7 +278,8 @@ fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let is_reported_by = |node: &Node| {
-        node.status().is_ok_and(|status| status["problems"].to_string().contains("draining_blocked"))
+        node.status()
+            .is_ok_and(|status| status["problems"].to_string().contains("draining_blocked"))
     };
     // Half of the connections have IPv4. Their packets pass, and must not hide the others.
     let strict = "add chain inet firewall output { type filter hook output priority filter; policy drop; }; \
@@ -224,33 +288,61 @@ fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox
     nft(ha2.machine(), &[strict])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.lab.wait_for("both nodes to report it", PATIENCE, || is_reported_by(ha1) && is_reported_by(ha2))?;
+    scene
+        .lab
+        .wait_for("both nodes to report it", PATIENCE, || {
+            is_reported_by(ha1) && is_reported_by(ha2)
+        })?;
 
     // The rule of the hint.
-    nft(ha2.machine(), &["add rule inet firewall output ct state untracked accept"])?;
+    nft(
+        ha2.machine(),
+        &["add rule inet firewall output ct state untracked accept"],
+    )?;
     scene.await_progress(&sessions)?;
     let is_forgotten = || !is_reported_by(ha1) && !is_reported_by(ha2);
-    scene.lab.wait_for("the problem to end", PATIENCE, is_forgotten)?;
+    scene
+        .lab
+        .wait_for("the problem to end", PATIENCE, is_forgotten)?;
     assert_all_survive(sessions);
     Ok(())
 }
 
 /// A counter of the machine's kernel, by its line and its name in `/proc/net/snmp`.
 fn counter(machine: &Machine, line: &str, name: &str) -> Result<u64, Box<dyn Error>> {
-    let text = machine.namespace().within(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
-    let mut lines = text.lines().filter(|found| found.starts_with(line)).map(str::split_whitespace);
+    let text = machine
+        .namespace()
+        .within(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
+    let mut lines = text
+        .lines()
+        .filter(|found| found.starts_with(line))
+        .map(str::split_whitespace);
     let (names, values) = lines.next().zip(lines.next()).ok_or("no such line")?;
-    Ok(names.zip(values).find(|(found, _)| *found == name).ok_or("no such counter")?.1.parse()?)
+    Ok(names
+        .zip(values)
+        .find(|(found, _)| *found == name)
+        .ok_or("no such counter")?
+        .1
+        .parse()?)
 }
 
 fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> Outcome {
     let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     scene.client.finish();
     let (ha1, sender) = (scene.lab.machine("ha1")?, scene.lab.machine("web1")?);
-    ha1.namespace().within(|| fs::write("/proc/sys/net/ipv4/ip_forward", "1"))?;
+    ha1.namespace()
+        .within(|| fs::write("/proc/sys/net/ipv4/ip_forward", "1"))?;
     // This machine misses the announcements of the new holder.
     let mac = ha1.mac().map(|byte| format!("{byte:02x}")).join(":");
-    let entry = ["neighbour", "replace", &VIP.to_string(), "lladdr", &mac, "dev", "eth1"];
+    let entry = [
+        "neighbour",
+        "replace",
+        &VIP.to_string(),
+        "lladdr",
+        &mac,
+        "dev",
+        "eth1",
+    ];
     sender.command("ip").args(entry).succeed()?;
     let socket = sender.namespace().within(|| UdpSocket::bind("0.0.0.0:0"))?;
     let counters = || -> Result<_, Box<dyn Error>> {
@@ -263,14 +355,18 @@ fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> 
     let before = counters()?;
 
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
-    scene.lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
+    scene.lab.wait_for("the move", PATIENCE, || {
+        scene.arp_monitor.holder().as_deref() == Some("ha2")
+    })?;
     scene.await_drained()?;
     // A packet without a further hop, a client's own one, and one from the ring.
     for time_to_live in [1, 64, 130] {
         socket.set_ttl(time_to_live)?;
         socket.send_to(b"late", (VIP, 9))?;
     }
-    scene.lab.wait_for("the end of the rules", PATIENCE, || tables(ha1) == ["table netdev chinthe"])?;
+    scene.lab.wait_for("the end of the rules", PATIENCE, || {
+        tables(ha1) == ["table netdev chinthe"]
+    })?;
     assert_eq!(counters()?, before);
     Ok(())
 }

@@ -38,7 +38,9 @@ fn await_removal(lab: &Lab, node: &str) -> Outcome {
     Ok(())
 }
 
-fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(sandbox: Sandbox) -> Outcome {
+fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = scene::post(sandbox).without_daemons().start()?;
     let ha2 = lab.machine("ha2")?;
     // The kernel removes the other addresses of a subnet together with the first one.
@@ -65,11 +67,18 @@ fn a_vip_that_is_added_to_a_backup_is_removed(sandbox: Sandbox) -> Outcome {
     assert!(!has_vip(ha2));
     scene.await_home()?;
     add_vip(ha2)?;
-    scene.lab.wait_for("the other node to report it as a problem", PATIENCE, || {
-        let status = scene.node("ha1").and_then(chinthe_lab::Node::status).unwrap_or_default();
-        let problems = status["problems"].as_array().cloned().unwrap_or_default();
-        problems.iter().any(|problem| problem["kind"] == "vip_address_added")
-    })?;
+    scene
+        .lab
+        .wait_for("the other node to report it as a problem", PATIENCE, || {
+            let status = scene
+                .node("ha1")
+                .and_then(chinthe_lab::Node::status)
+                .unwrap_or_default();
+            let problems = status["problems"].as_array().cloned().unwrap_or_default();
+            problems
+                .iter()
+                .any(|problem| problem["kind"] == "vip_address_added")
+        })?;
     assert!(!has_vip(ha2));
     Ok(())
 }
@@ -91,8 +100,10 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
     let address = SocketAddr::from((VIP, 9000));
     let listener = ha1.namespace().within(move || TcpListener::bind(address))?;
-    let mut client =
-        lab.machine("client")?.namespace().within(move || TcpStream::connect_timeout(&address, PATIENCE))?;
+    let mut client = lab
+        .machine("client")?
+        .namespace()
+        .within(move || TcpStream::connect_timeout(&address, PATIENCE))?;
     let (mut server, _) = listener.accept()?;
     for stream in [&client, &server] {
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -114,25 +125,42 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     let vip = Ipv4Addr::new(203, 0, 113, 10);
     let config = POST.replace(&format!("\"{VIP}\""), &format!("\"{vip}/24\""));
     assert_ne!(config, POST);
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?;
     lab.machine("client")?.add_address([203, 0, 113, 50], 24)?;
     lab.machine("monitor")?.add_address([203, 0, 113, 51], 24)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     let scene = Scene::watch_at(lab, (vip, 80).into())?;
     let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
-        let output =
-            scene.lab.machine(node)?.command("ip").args(["route", "show", "203.0.113.0/24"]).succeed()?;
+        let output = scene
+            .lab
+            .machine(node)?
+            .command("ip")
+            .args(["route", "show", "203.0.113.0/24"])
+            .succeed()?;
         Ok(!output.is_empty())
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     scene.node("ha1")?.wait_exit(PATIENCE)?;
-    assert!(has_route("ha2")? && !has_route("ha1")?, "the route moves with the VIP");
+    assert!(
+        has_route("ha2")? && !has_route("ha1")?,
+        "the route moves with the VIP"
+    );
     Ok(())
 }
 
 fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
     let config = POST.replace(&format!("\"{VIP}\""), "\"203.0.113.10\"");
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).start()?;
-    await_listed(&lab, "ha2", "subnet_unknown", &["`eth1` of `ha1`", "`vi_1`"])
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(config))
+        .start()?;
+    await_listed(
+        &lab,
+        "ha2",
+        "subnet_unknown",
+        &["`eth1` of `ha1`", "`vi_1`"],
+    )
 }

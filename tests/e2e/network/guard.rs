@@ -31,7 +31,11 @@ fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     assert!(has_vip(scene.lab.machine("ha1")?) && !has_vip(scene.lab.machine("ha2")?));
     let after = transitions(node)?;
-    assert!((after - before).abs() < f64::EPSILON, "{} transitions", after - before);
+    assert!(
+        (after - before).abs() < f64::EPSILON,
+        "{} transitions",
+        after - before
+    );
     scene.assert_only_in_flight_failed(began);
     let gap = scene.client.gap(began);
     assert!(gap < FAILOVER, "{gap:?}");
@@ -77,9 +81,15 @@ fn a_removed_address_is_restored_at_once_and_counted(sandbox: Sandbox) -> Outcom
     scene.lab.wait_for("it to be counted", PATIENCE, || {
         sum(ha1, "chinthe_vip_address_removals_total", &["vip=\"vi_1\""]).is_ok_and(|n| n >= 1.0)
     })?;
-    scene.lab.wait_for("the address to be back", PATIENCE, || has_vip(ha1.machine()))?;
+    scene.lab.wait_for("the address to be back", PATIENCE, || {
+        has_vip(ha1.machine())
+    })?;
     let since = Instant::now();
-    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
+    scene
+        .lab
+        .wait_for("the client to be served", PATIENCE, || {
+            scene.client.answered_since(since)
+        })?;
     let gap = scene.client.gap(began);
     assert!(gap < FAILOVER, "{gap:?}");
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -92,17 +102,25 @@ fn a_node_whose_address_is_removed_repeatedly_hands_over(sandbox: Sandbox) -> Ou
     let ha1 = scene.node("ha1")?;
     scene.moves_to("ha2", |_| {
         for _ in 0..3 {
-            scene.lab.wait_for("the address", PATIENCE, || has_vip(ha1.machine()))?;
+            scene
+                .lab
+                .wait_for("the address", PATIENCE, || has_vip(ha1.machine()))?;
             ha1.machine().remove_address(VIP)?;
         }
         Ok(())
     })?;
-    let yielded = sum(ha1, "chinthe_vip_transitions_total", &["cause=\"address_removed\""])?;
+    let yielded = sum(
+        ha1,
+        "chinthe_vip_transitions_total",
+        &["cause=\"address_removed\""],
+    )?;
     assert!(yielded >= 1.0);
     let status = ha1.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
     // Despite its higher priority it doesn't take the VIP back, because it would lose it again.
-    holds_within(Duration::from_secs(3), || scene.arp_monitor.holder().as_deref() != Some("ha2"));
+    holds_within(Duration::from_secs(3), || {
+        scene.arp_monitor.holder().as_deref() != Some("ha2")
+    });
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha2"));
     scene.assert_one_answerer();
     Ok(())

@@ -44,9 +44,17 @@ fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sand
     let scene = scene::start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
     scene.moves_to("ha2", |_| ha1.rename_interface(INTERFACE, "old"))?;
-    let addresses = ha1.command("ip").args(["address", "show", "dev", "old"]).succeed()?;
-    assert!(!addresses.contains(&scene::VIP.to_string()), "the renamed interface has lost the VIP");
-    scene.lab.wait_for("the end of the draining", PATIENCE, || !has_vip(ha1))?;
+    let addresses = ha1
+        .command("ip")
+        .args(["address", "show", "dev", "old"])
+        .succeed()?;
+    assert!(
+        !addresses.contains(&scene::VIP.to_string()),
+        "the renamed interface has lost the VIP"
+    );
+    scene
+        .lab
+        .wait_for("the end of the draining", PATIENCE, || !has_vip(ha1))?;
     scene.moves_to("ha1", |_| ha1.rename_interface("old", INTERFACE))?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -89,7 +97,11 @@ fn the_vip_stays_when_the_own_address_is_set_again_at_once(sandbox: Sandbox) -> 
     // Longer than the loss of an address may last.
     holds_within(Duration::from_secs(1), || false);
     let after = scene::transitions(ha1)?;
-    assert!((after - before).abs() < f64::EPSILON, "{} transitions", after - before);
+    assert!(
+        (after - before).abs() < f64::EPSILON,
+        "{} transitions",
+        after - before
+    );
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -102,18 +114,28 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
         let status = ha1.status().unwrap_or_default();
         let members = status["members"].as_array().cloned().unwrap_or_default();
         members.iter().any(|member| {
-            member["name"] == "ha2" && member["state"] == "alive" && member["address"] == address.to_string()
+            member["name"] == "ha2"
+                && member["state"] == "alive"
+                && member["address"] == address.to_string()
         })
     };
     let other = Ipv4Addr::new(192, 168, 56, 32);
     ha2.remove_address(ha2.address())?;
     ha2.add_address(other, 24)?;
-    scene.lab.wait_for("ha1 to see ha2 at its new address", PATIENCE, || sees_ha2_at(other))?;
+    scene
+        .lab
+        .wait_for("ha1 to see ha2 at its new address", PATIENCE, || {
+            sees_ha2_at(other)
+        })?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     // The configured address comes back.
     scene.moves_to("ha1", |_| ha1.start())?;
     ha2.add_address(ha2.address(), 24)?;
-    scene.lab.wait_for("ha1 to see ha2 at its old address", PATIENCE, || sees_ha2_at(ha2.address()))?;
+    scene
+        .lab
+        .wait_for("ha1 to see ha2 at its old address", PATIENCE, || {
+            sees_ha2_at(ha2.address())
+        })?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -124,13 +146,20 @@ fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Out
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
     ha1.machine().remove_address(address)?;
-    ha1.machine().add_address(Ipv4Addr::new(192, 168, 56, 31), 24)?;
+    ha1.machine()
+        .add_address(Ipv4Addr::new(192, 168, 56, 31), 24)?;
     ha1.start_with(|command| {
         command.args(["run", "--config"]).arg(ha1.config());
     })?;
-    lab.wait_for("a node without an entry", PATIENCE, || ha1.log_text().contains("node.started"))?;
+    lab.wait_for("a node without an entry", PATIENCE, || {
+        ha1.log_text().contains("node.started")
+    })?;
     ha1.machine().add_address(address, 24)?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2), "systemd starts it again");
+    assert_eq!(
+        ha1.wait_exit(PATIENCE)?.code(),
+        Some(2),
+        "systemd starts it again"
+    );
     assert!(ha1.log_text().contains("this node is `ha1`"));
     Ok(())
 }
@@ -149,9 +178,19 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
     let scene = start_with_both(sandbox)?;
     let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
     ha2.set_ipv6(false)?;
-    await_problem(&scene.lab, "ha1", "interface_unusable", &["`ha2` can't hold all of `vi_1`"])?;
+    await_problem(
+        &scene.lab,
+        "ha1",
+        "interface_unusable",
+        &["`ha2` can't hold all of `vi_1`"],
+    )?;
     ha1.set_ipv6(false)?;
-    await_problem(&scene.lab, "ha2", "interface_unusable", &["`ha1` can't hold all of `vi_1`"])?;
+    await_problem(
+        &scene.lab,
+        "ha2",
+        "interface_unusable",
+        &["`ha1` can't hold all of `vi_1`"],
+    )?;
     holds_within(Duration::from_secs(2), || !has_vip(ha1) && !has_vip(ha2));
     assert!(has_vip(ha1) || has_vip(ha2), "no node has the IPv4 address");
     // The first node that can have both addresses again gets the VIP.
@@ -159,7 +198,11 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
         ha2.set_ipv6(true)?;
         ha2.add_address(ha2.ipv6(), 64)
     })?;
-    scene.lab.wait_for("ha2 to have the IPv6 address", PATIENCE, || has_address(ha2, IPV6_VIP.into()))?;
+    scene
+        .lab
+        .wait_for("ha2 to have the IPv6 address", PATIENCE, || {
+            has_address(ha2, IPV6_VIP.into())
+        })?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -168,10 +211,22 @@ fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> 
     let scene = start_with_both(sandbox)?;
     let (node, machine) = (scene.node("ha1")?, scene.lab.machine("ha1")?);
     scene.moves_to("ha2", |_| machine.set_ipv6(false))?;
-    let refused = || sum(node, "chinthe_vip_transitions_total", &["cause=\"address_refused\""]);
-    scene.lab.wait_for("the reason to be counted", PATIENCE, || refused().is_ok_and(|count| count >= 1.0))?;
+    let refused = || {
+        sum(
+            node,
+            "chinthe_vip_transitions_total",
+            &["cause=\"address_refused\""],
+        )
+    };
+    scene
+        .lab
+        .wait_for("the reason to be counted", PATIENCE, || {
+            refused().is_ok_and(|count| count >= 1.0)
+        })?;
     // ha1 has the higher priority and doesn't try to take the VIP.
-    holds_within(Duration::from_secs(3), || scene.arp_monitor.holder().as_deref() != Some("ha2"));
+    holds_within(Duration::from_secs(3), || {
+        scene.arp_monitor.holder().as_deref() != Some("ha2")
+    });
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha2"));
     scene.moves_to("ha1", |_| {
         machine.set_ipv6(true)?;

@@ -25,14 +25,25 @@ fn target() -> SocketAddr {
 /// The default configuration with these addresses for its VIP.
 fn with_addresses(addresses: &str) -> ConfigSource {
     let text = POST
-        .replace("address = \"192.168.56.69\"", &format!("addresses = [{addresses}]"))
-        .replace("listen = [\"0.0.0.0:80\"]", "listen = [\"0.0.0.0:80\", \"[::]:80\"]");
-    assert!(text.contains(addresses) && text.contains("[::]:80"), "{text}");
+        .replace(
+            "address = \"192.168.56.69\"",
+            &format!("addresses = [{addresses}]"),
+        )
+        .replace(
+            "listen = [\"0.0.0.0:80\"]",
+            "listen = [\"0.0.0.0:80\", \"[::]:80\"]",
+        );
+    assert!(
+        text.contains(addresses) && text.contains("[::]:80"),
+        "{text}"
+    );
     ConfigSource::Text(text)
 }
 
 fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let lab = scene::impatient(sandbox).config(with_addresses("\"fd56::69/64\"")).start()?;
+    let lab = scene::impatient(sandbox)
+        .config(with_addresses("\"fd56::69/64\""))
+        .start()?;
     Scene::watch_at(lab, target())
 }
 
@@ -49,7 +60,13 @@ fn a_vip_moves_whatever_happens_to_its_holder_and_comes_home(sandbox: Sandbox) -
     let scene = start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
     assert!(has_address(ha1, VIP.into()) && scene.arp_monitor.announcements("ha1") > 0);
-    assert!(sum(scene.node("ha1")?, "chinthe_vip_announcements_total", &["kind=\"na\""])? > 0.0);
+    assert!(
+        sum(
+            scene.node("ha1")?,
+            "chinthe_vip_announcements_total",
+            &["kind=\"na\""]
+        )? > 0.0
+    );
 
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     comes_home(&scene, |lab| lab.node("ha1")?.start())?;
@@ -67,8 +84,13 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    assert!(has_address(ha1, VIP.into()), "its kernel has the address still, and says nothing");
-    scene.lab.wait_for("its lease to end", PATIENCE, || !has_address(ha1, VIP.into()))?;
+    assert!(
+        has_address(ha1, VIP.into()),
+        "its kernel has the address still, and says nothing"
+    );
+    scene.lab.wait_for("its lease to end", PATIENCE, || {
+        !has_address(ha1, VIP.into())
+    })?;
     comes_home(&scene, |lab| lab.node("ha1")?.cont())?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     comes_home(&scene, |lab| lab.node("ha1")?.start())?;
@@ -79,14 +101,23 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let config = with_addresses("\"192.168.56.69/24\", \"fd56::69/64\"");
     let lab = scene::impatient(sandbox).config(config).start()?;
-    let other = (lab.arp_monitor(VIP)?, lab.client(scene::requests_to(target()))?);
+    let other = (
+        lab.arp_monitor(VIP)?,
+        lab.client(scene::requests_to(target()))?,
+    );
     let scene = Scene::watch(lab)?;
     let follows = |to: &str| -> Outcome {
         scene
             .lab
-            .wait_for("the other address to follow", PATIENCE, || other.0.holder().as_deref() == Some(to))?;
+            .wait_for("the other address to follow", PATIENCE, || {
+                other.0.holder().as_deref() == Some(to)
+            })?;
         let since = Instant::now();
-        scene.lab.wait_for("its client to be served", PATIENCE, || other.1.answered_since(since))?;
+        scene
+            .lab
+            .wait_for("its client to be served", PATIENCE, || {
+                other.1.answered_since(since)
+            })?;
         Ok(())
     };
     follows("ha1")?;
@@ -102,7 +133,9 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
 }
 
 fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcome {
-    let builder = scene::post(sandbox).config(with_addresses("\"fd56::69/64\"")).without_daemons();
+    let builder = scene::post(sandbox)
+        .config(with_addresses("\"fd56::69/64\""))
+        .without_daemons();
     let lab = builder.start()?;
     lab.machine("web1")?.add_address(VIP, 128)?;
     let arp_monitor = lab.arp_monitor(VIP)?;
@@ -111,16 +144,31 @@ fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcom
     }
     // The node sends neighbour solicitations, and web1 also answers by IP.
     let noticed = |name: &str| {
-        sum(lab.node(name)?, "chinthe_vip_conflicts_total", &["vip=\"vi_1\""]).map(|count| count > 0.0)
+        sum(
+            lab.node(name)?,
+            "chinthe_vip_conflicts_total",
+            &["vip=\"vi_1\""],
+        )
+        .map(|count| count > 0.0)
     };
-    lab.wait_for("the conflict to be counted", PATIENCE, || noticed("ha1").unwrap_or(false))?;
+    lab.wait_for("the conflict to be counted", PATIENCE, || {
+        noticed("ha1").unwrap_or(false)
+    })?;
     let asked = arp_monitor.requests();
     // Longer than any lease.
-    lab.wait_for("four seconds of questions", PATIENCE, || arp_monitor.requests() >= asked + 200)?;
-    let answerers: Vec<String> = arp_monitor.spans().into_iter().map(|span| span.answerer).collect();
+    lab.wait_for("four seconds of questions", PATIENCE, || {
+        arp_monitor.requests() >= asked + 200
+    })?;
+    let answerers: Vec<String> = arp_monitor
+        .spans()
+        .into_iter()
+        .map(|span| span.answerer)
+        .collect();
     assert_eq!(answerers, ["web1"]);
     lab.machine("web1")?.remove_address(VIP)?;
-    lab.wait_for("ha1 to take it", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to take it", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     Ok(())
 }
 
@@ -128,9 +176,13 @@ fn another_interface_never_says_that_the_vip_is_there(sandbox: Sandbox) -> Outco
     let scene = start(sandbox)?;
     scene.lab.machine("ha1")?.add_interface("eth2")?;
     let asked = scene.arp_monitor.requests();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || scene.arp_monitor.requests() >= asked + 50)?;
+    scene.lab.wait_for("fifty more questions", PATIENCE, || {
+        scene.arp_monitor.requests() >= asked + 50
+    })?;
     let since = Instant::now();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || scene.arp_monitor.requests() >= asked + 100)?;
+    scene.lab.wait_for("fifty more questions", PATIENCE, || {
+        scene.arp_monitor.requests() >= asked + 100
+    })?;
     let answerers = scene.arp_monitor.answerers(since);
     assert_eq!(answerers.into_iter().collect::<Vec<_>>(), ["ha1"]);
     scene.assert_one_answerer();

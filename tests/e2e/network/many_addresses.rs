@@ -20,10 +20,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(two_daemons_on_one_machine_have_a_fence_each),
 ];
 
-/// The number of VIPs. An unoptimized daemon is too slow for 300: `cargo test --release --test e2e -- many_addresses:: --ignored` tests those.
+/// The number of VIPs. An unoptimized daemon is too slow for 300:
+/// `cargo test --release --test e2e -- many_addresses:: --ignored` tests those.
 const MANY: usize = if cfg!(debug_assertions) { 60 } else { 300 };
 
-/// The configuration of a second daemon on a machine, with an address, ports and a socket of its own.
+/// The configuration of a second daemon on a machine, with an address, ports and a socket of its
+/// own.
 const SECOND: &str = r#"
 [cluster]
 name = "second"
@@ -46,7 +48,10 @@ interface = "eth1"
 fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
     let mut commands = String::new();
     for number in 0..count / 2 {
-        writeln!(commands, "link add spare{number} type veth peer name other{number}")?;
+        writeln!(
+            commands,
+            "link add spare{number} type veth peer name other{number}"
+        )?;
     }
     let file = machine.run_folder().join("interfaces");
     fs::write(&file, commands)?;
@@ -55,11 +60,18 @@ fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
 }
 
 fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Outcome {
-    let addresses = (0..499).map(|number| format!(", \"10.1.{}.{}\"", number / 200, 1 + number % 200));
-    let addresses = format!("addresses = [\"192.168.56.69\"{}]", addresses.collect::<String>());
+    let addresses =
+        (0..499).map(|number| format!(", \"10.1.{}.{}\"", number / 200, 1 + number % 200));
+    let addresses = format!(
+        "addresses = [\"192.168.56.69\"{}]",
+        addresses.collect::<String>()
+    );
     let config = POST.replace("address = \"192.168.56.69\"", &addresses);
     assert_ne!(config, POST);
-    let lab = scene::impatient(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    let lab = scene::impatient(sandbox)
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         add_interfaces(node.machine(), 1000)?;
         node.start()?;
@@ -89,15 +101,26 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
             "\n[[service]]\nname = 's{number}'\nlisten = ['0.0.0.0:{port}']\npath_check = false\n"
         )?;
         for backend in 0..if number == SERVICES { IN_LAST } else { 1 } {
-            write!(config, "[[service.backend]]\nname = 'b{backend}'\naddress = '192.168.56.11:80'\n")?;
+            write!(
+                config,
+                "[[service.backend]]\nname = 'b{backend}'\naddress = '192.168.56.11:80'\n"
+            )?;
         }
     }
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(config))
+        .start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("the views of ha2", PATIENCE, || {
         let status = ha1.status().unwrap_or_default();
-        let backends = status["services"][SERVICES]["backends"].as_array().into_iter().flatten();
-        backends.filter(|backend| backend["views"]["ha2"] == "up").count() == IN_LAST
+        let backends = status["services"][SERVICES]["backends"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        backends
+            .filter(|backend| backend["views"]["ha2"] == "up")
+            .count()
+            == IN_LAST
     })?;
     ha1.command().args(["reload", "--cluster"]).succeed()?;
     Ok(())
@@ -115,20 +138,46 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
     }
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let held = |node: &str| {
-        let output = scene.lab.machine(node).ok()?.command("ip").args(["-o", "-4", "address"]).succeed();
-        Some(output.expect("ip works").lines().filter(|line| line.contains("/32")).count())
+        let output = scene
+            .lab
+            .machine(node)
+            .ok()?
+            .command("ip")
+            .args(["-o", "-4", "address"])
+            .succeed();
+        Some(
+            output
+                .expect("ip works")
+                .lines()
+                .filter(|line| line.contains("/32"))
+                .count(),
+        )
     };
-    scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || held("ha1") == Some(MANY))?;
+    scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || {
+        held("ha1") == Some(MANY)
+    })?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || held("ha2") == Some(MANY))?;
+    scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || {
+        held("ha2") == Some(MANY)
+    })?;
     assert_eq!(held("ha1"), Some(0));
     let before = scene.node("ha2")?.log_text().len();
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.lab.wait_for("the failback", PATIENCE, || held("ha1") == Some(MANY) && held("ha2") == Some(0))?;
+    scene.lab.wait_for("the failback", PATIENCE, || {
+        held("ha1") == Some(MANY) && held("ha2") == Some(0)
+    })?;
     let log = scene.node("ha2")?.log_text();
-    let (_, later) = log[before..].split_once("vip.released").ok_or("ha2 has released no VIP")?;
-    assert!(!later.contains("vip.acquired"), "VIPs went back and forth: {later}");
-    assert!(!log.contains("hold_expired"), "a hold ended while others were set up: {log}");
+    let (_, later) = log[before..]
+        .split_once("vip.released")
+        .ok_or("ha2 has released no VIP")?;
+    assert!(
+        !later.contains("vip.acquired"),
+        "VIPs went back and forth: {later}"
+    );
+    assert!(
+        !log.contains("hold_expired"),
+        "a hold ended while others were set up: {log}"
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -157,11 +206,17 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("the fence of the second daemon", PATIENCE, || fence().is_some_and(|on| on == "on"))?;
+        .wait_for("the fence of the second daemon", PATIENCE, || {
+            fence().is_some_and(|on| on == "on")
+        })?;
     stop(second)?;
     assert!(has_table(machine)?, "the first daemon still has its fence");
     assert_eq!(ha1.status()?["vips"][0]["fence"], "on");
-    assert!(!ha1.log_text().contains("removed the fence"), "{}", ha1.log_text());
+    assert!(
+        !ha1.log_text().contains("removed the fence"),
+        "{}",
+        ha1.log_text()
+    );
     scene.assert_one_answerer();
     Ok(())
 }

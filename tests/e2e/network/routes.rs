@@ -21,15 +21,24 @@ fn config() -> String {
     with(POST, "address = \"192.168.56.69\"", vip)
 }
 
-/// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and `2001:db8:2::7` to a gateway of the VIP, or doesn't.
+/// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and `2001:db8:2::7` to a
+/// gateway of the VIP, or doesn't.
 fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
     let is_routed = |to| {
-        let route = node.machine().command("ip").args(["route", "get", to]).exit_with(&[0, 2]);
+        let route = node
+            .machine()
+            .command("ip")
+            .args(["route", "get", to])
+            .exit_with(&[0, 2]);
         let route = route.expect("ip works");
         route.contains("via 203.0.113.") || route.contains("via 2001:db8:1::1")
     };
     let has_them = || ["198.51.100.7", "198.51.101.7", "2001:db8:2::7"].map(is_routed) == expected;
-    Ok(lab.wait_for(&format!("the routes of {} to be {expected:?}", node.name()), PATIENCE, has_them)?)
+    Ok(lab.wait_for(
+        &format!("the routes of {} to be {expected:?}", node.name()),
+        PATIENCE,
+        has_them,
+    )?)
 }
 
 fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -> Outcome {
@@ -46,7 +55,9 @@ fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -
     await_move(ha2, ha1)
 }
 
-fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(sandbox: Sandbox) -> Outcome {
+fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
+    sandbox: Sandbox,
+) -> Outcome {
     let Scene { lab, .. } = &Scene::of(scene::post(sandbox).config(ConfigSource::Text(config())))?;
     let ha1 = lab.node("ha1")?;
     change(ha1, &with(&config(), "198.51.100.0", "198.51.101.0"))?;
@@ -55,7 +66,12 @@ fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(sandbo
     ha1.command().arg("upgrade").succeed()?;
     await_routes(lab, ha1, [true, false, true])?;
     change(ha1, &with(&config(), "203.0.113.9", "203.0.113.99"))?;
-    await_problem(lab, "ha1", "kernel_refuses", &["`198.51.100.0/24 via 203.0.113.99`"])?;
+    await_problem(
+        lab,
+        "ha1",
+        "kernel_refuses",
+        &["`198.51.100.0/24 via 203.0.113.99`"],
+    )?;
     assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"));
     change(ha1, &config())?;
     await_none(lab, &["ha1"])

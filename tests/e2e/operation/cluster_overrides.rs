@@ -24,7 +24,11 @@ const REQUESTS: usize = 6;
 
 fn three(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
     let text = file(&[SEED], "500ms", "");
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(text)).start()?;
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(3)
+        .config(ConfigSource::Text(text))
+        .start()?;
     await_all(&lab)?;
     Ok(lab)
 }
@@ -32,9 +36,18 @@ fn three(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
 fn await_all(lab: &Lab) -> Outcome {
     for node in lab.nodes() {
         let name = node.name();
-        lab.wait_for(&format!("{name} to be ready and to know all three"), PATIENCE, || {
-            is_ready(node) && members(node).values().filter(|state| *state == "alive").count() == 3
-        })?;
+        lab.wait_for(
+            &format!("{name} to be ready and to know all three"),
+            PATIENCE,
+            || {
+                is_ready(node)
+                    && members(node)
+                        .values()
+                        .filter(|state| *state == "alive")
+                        .count()
+                        == 3
+            },
+        )?;
     }
     Ok(())
 }
@@ -45,7 +58,9 @@ fn well(node: &Node, words: &[&str]) -> Outcome {
 }
 
 fn all_show(lab: &Lab, web: &str, admin: &str) -> bool {
-    lab.nodes().iter().all(|node| backend(node, web).is_ok_and(|backend| backend["admin"] == admin))
+    lab.nodes()
+        .iter()
+        .all(|node| backend(node, web).is_ok_and(|backend| backend["admin"] == admin))
 }
 
 /// Sends a request to an address of the service. Returns the name of the web server.
@@ -90,17 +105,31 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
     })?;
 
     well(lab.node("ha2")?, &["drain", "myweb/web1"])?;
-    lab.wait_for("all nodes to drain web1", PATIENCE, || all_show(&lab, "web1", "drain"))?;
+    lab.wait_for("all nodes to drain web1", PATIENCE, || {
+        all_show(&lab, "web1", "drain")
+    })?;
     for (node, heard) in [("ha1", 1.0), ("ha2", 0.0), ("ha3", 1.0)] {
         let node = lab.node(node)?;
-        assert_eq!(node.metric("chinthe_gossip_convergence_seconds_count")?, Some(heard), "{}", node.name());
+        assert_eq!(
+            node.metric("chinthe_gossip_convergence_seconds_count")?,
+            Some(heard),
+            "{}",
+            node.name()
+        );
         // Bytes are counted once per round of the worker, which may not be over yet.
-        lab.wait_for(&format!("{} to have had bytes", node.name()), PATIENCE, || {
-            let gossip = node.metric("chinthe_gossip_bytes_total{direction=\"in\"}");
-            gossip.is_ok_and(|bytes| bytes > Some(1000.0))
-        })?;
+        lab.wait_for(
+            &format!("{} to have had bytes", node.name()),
+            PATIENCE,
+            || {
+                let gossip = node.metric("chinthe_gossip_bytes_total{direction=\"in\"}");
+                gossip.is_ok_and(|bytes| bytes > Some(1000.0))
+            },
+        )?;
     }
-    let strays: Vec<_> = met(&lab)?.into_iter().filter(|(_, web)| web != "web2").collect();
+    let strays: Vec<_> = met(&lab)?
+        .into_iter()
+        .filter(|(_, web)| web != "web2")
+        .collect();
     assert!(strays.is_empty(), "{strays:?}");
     let mut finished = Vec::new();
     for mut stream in open {
@@ -109,19 +138,32 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
         stream.read_to_string(&mut answer)?;
         finished.push(answer);
     }
-    assert!(finished.iter().any(|answer| answer.ends_with("web1\n")), "open ones go on: {finished:?}");
+    assert!(
+        finished.iter().any(|answer| answer.ends_with("web1\n")),
+        "open ones go on: {finished:?}"
+    );
 
     // All nodes restart one after the other, also the one with the command.
     for node in lab.nodes() {
         node.terminate()?;
         node.wait_exit(PATIENCE)?;
         node.start()?;
-        lab.wait_for(&format!("{} to be back", node.name()), PATIENCE, || is_ready(node))?;
-        assert_eq!(backend(node, "web1")?["admin"], "drain", "{}, as soon as it serves", node.name());
+        lab.wait_for(&format!("{} to be back", node.name()), PATIENCE, || {
+            is_ready(node)
+        })?;
+        assert_eq!(
+            backend(node, "web1")?["admin"],
+            "drain",
+            "{}, as soon as it serves",
+            node.name()
+        );
     }
     await_all(&lab)?;
     assert!(all_show(&lab, "web1", "drain"));
-    let strays: Vec<_> = met(&lab)?.into_iter().filter(|(_, web)| web != "web2").collect();
+    let strays: Vec<_> = met(&lab)?
+        .into_iter()
+        .filter(|(_, web)| web != "web2")
+        .collect();
     assert!(strays.is_empty(), "{strays:?}");
     Ok(())
 }
@@ -131,8 +173,12 @@ fn an_override_ends_on_all_nodes_after_its_time(sandbox: Sandbox) -> Outcome {
     let lasting = Duration::from_secs(3);
     let said = Instant::now();
     well(lab.node("ha2")?, &["drain", "*/web2", "--for", "3s"])?;
-    lab.wait_for("all nodes to drain web2", PATIENCE, || all_show(&lab, "web2", "drain"))?;
-    lab.wait_for("all nodes to use web2 again", PATIENCE, || all_show(&lab, "web2", "ready"))?;
+    lab.wait_for("all nodes to drain web2", PATIENCE, || {
+        all_show(&lab, "web2", "drain")
+    })?;
+    lab.wait_for("all nodes to use web2 again", PATIENCE, || {
+        all_show(&lab, "web2", "ready")
+    })?;
     assert!(said.elapsed() >= lasting, "after {:?}", said.elapsed());
     let webs: Vec<String> = met(&lab)?.into_iter().map(|(_, web)| web).collect();
     assert!(webs.iter().any(|web| web == "web2"));
@@ -153,18 +199,24 @@ fn of_two_opposite_overrides_the_same_one_wins_on_all_nodes(sandbox: Sandbox) ->
             .iter_mut()
             .map(|command| scope.spawn(|| command.as_mut().map(|c| c.succeed().is_ok())))
             .collect();
-        said.into_iter().all(|said| matches!(said.join(), Ok(Ok(true))))
+        said.into_iter()
+            .all(|said| matches!(said.join(), Ok(Ok(true))))
     })
     .then_some(())
     .ok_or("a command failed")?;
     let states = || -> Vec<String> {
-        let state =
-            |node: &Node| backend(node, "web1").map(|web| web["admin"].to_string()).unwrap_or_default();
+        let state = |node: &Node| {
+            backend(node, "web1")
+                .map(|web| web["admin"].to_string())
+                .unwrap_or_default()
+        };
         lab.nodes().iter().map(state).collect()
     };
     lab.wait_for("all nodes to agree", PATIENCE, || {
         let states = states();
-        states.iter().all(|state| *state == states[0] && !state.is_empty())
+        states
+            .iter()
+            .all(|state| *state == states[0] && !state.is_empty())
     })?;
     // This is stable: the same override has won on all nodes.
     let first = states();

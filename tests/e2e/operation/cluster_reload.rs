@@ -38,19 +38,32 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     let file = |weight: u16| {
-        POST.replace("name = \"web1\"", &format!("name = \"web1\"\nweight = {weight}"))
-            .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
+        POST.replace(
+            "name = \"web1\"",
+            &format!("name = \"web1\"\nweight = {weight}"),
+        )
+        .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
     };
-    let write_all = |weight| nodes.iter().try_for_each(|node| fs::write(node.config(), file(weight)));
+    let write_all = |weight| {
+        nodes
+            .iter()
+            .try_for_each(|node| fs::write(node.config(), file(weight)))
+    };
     let assert_refused = |reason: &str| -> Outcome {
         let errors = reload(ha1).exit_with(&[1])?;
-        assert!(errors.starts_with("error: node `ha3`: ") && errors.contains(reason), "{errors}");
+        assert!(
+            errors.starts_with("error: node `ha3`: ") && errors.contains(reason),
+            "{errors}"
+        );
         assert!(errors.contains("\nhint: no node has reloaded"), "{errors}");
         Ok(())
     };
 
     write_all(2)?;
-    let other_program = ha3.machine().namespace().within(|| TcpListener::bind("0.0.0.0:8082"))?;
+    let other_program = ha3
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind("0.0.0.0:8082"))?;
     assert_refused("0.0.0.0:8082 is in use")?;
     drop(other_program);
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
@@ -75,10 +88,19 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     assert_weight(nodes, 3)?;
 
     // A node may have its own listeners.
-    fs::write(ha3.config(), file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n")?;
+    fs::write(
+        ha3.config(),
+        file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n",
+    )?;
     let printed = reload(ha1).succeed()?;
-    let found: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
-    assert_eq!(found, ["note: the configuration file of `ha3` differs in `admin.listen` or `admin.socket`"]);
+    let found: Vec<&str> = printed
+        .lines()
+        .filter(|line| line.starts_with("note: "))
+        .collect();
+    assert_eq!(
+        found,
+        ["note: the configuration file of `ha3` differs in `admin.listen` or `admin.socket`"]
+    );
 
     write_all(4)?;
     ha3.power_off()?;
@@ -103,12 +125,18 @@ fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sa
 }
 
 fn with_ha3(address: &str) -> String {
-    POST.replace("[cluster.nodes]\n", &format!("[cluster.nodes]\nha3 = '{address}'\n"))
+    POST.replace(
+        "[cluster.nodes]\n",
+        &format!("[cluster.nodes]\nha3 = '{address}'\n"),
+    )
 }
 
 fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {
     let errors = reload(ha1).exit_with(&[1])?;
-    assert!(errors.starts_with("error: node `ha3`: it is dead"), "{errors}");
+    assert!(
+        errors.starts_with("error: node `ha3`: it is dead"),
+        "{errors}"
+    );
     Ok(())
 }
 
@@ -122,7 +150,9 @@ fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn
     })?;
     scene.node("ha3")?.power_off()?;
     assert_dead_ha3_prevents_it(ha1)?;
-    scene.lab.nodes()[..2].iter().try_for_each(|node| fs::write(node.config(), text))?;
+    scene.lab.nodes()[..2]
+        .iter()
+        .try_for_each(|node| fs::write(node.config(), text))?;
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
     Ok(scene)
 }
@@ -132,7 +162,9 @@ fn a_dead_node_does_not_prevent_its_removal(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     // Now neither the running nor the new file has ha3, but it is still a member.
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
-    Ok(scene.lab.wait_for("a healthy status", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?)
+    Ok(scene.lab.wait_for("a healthy status", PATIENCE, || {
+        ha1.command().arg("status").succeed().is_ok()
+    })?)
 }
 
 fn a_dead_node_does_not_prevent_the_change_of_its_address(sandbox: Sandbox) -> Outcome {

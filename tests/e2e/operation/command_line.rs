@@ -1,4 +1,5 @@
-//! The command line with the programs around it: a terminal, a shell, `man`, a validator of schemas, an HTTP client.
+//! The command line with the programs around it: a terminal, a shell, `man`, a validator of
+//! schemas, an HTTP client.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -28,7 +29,13 @@ fn fits(text: &str) -> bool {
 fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let statuses = |arguments: &str| if arguments.contains("nonexistent") { &[1] } else { WELL_OR_DEGRADED };
+    let statuses = |arguments: &str| {
+        if arguments.contains("nonexistent") {
+            &[1]
+        } else {
+            WELL_OR_DEGRADED
+        }
+    };
     let on_terminal = |arguments: &str, no_colour: &str| {
         let line = format!("stty cols 80; '{CHINTHE}' {arguments}");
         let mut script = ha1.machine().command("script");
@@ -40,11 +47,17 @@ fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outco
     };
     for arguments in ["status", "explain vi_1", "status --socket /nonexistent"] {
         let text = on_terminal(arguments, "1")?;
-        assert!(text.lines().count() > 2 && fits(&text) && !text.contains('\x1b'), "{text}");
+        assert!(
+            text.lines().count() > 2 && fits(&text) && !text.contains('\x1b'),
+            "{text}"
+        );
     }
     for arguments in ["events", "--help", "status --socket /nonexistent"] {
         assert!(on_terminal(arguments, "")?.contains("\x1b["), "{arguments}");
-        let piped = ha1.command().args(arguments.split(' ')).exit_with(statuses(arguments))?;
+        let piped = ha1
+            .command()
+            .args(arguments.split(' '))
+            .exit_with(statuses(arguments))?;
         assert!(!piped.contains('\x1b'), "{arguments}");
     }
     Ok(())
@@ -54,10 +67,17 @@ fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Ou
     let scene = scene::start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let began = jiff::Timestamp::now().to_string();
-    let mut watch = ha1.command().args(["status", "--watch", "--json"]).stdout(Stdio::piped()).spawn()?;
-    let lines = BufReader::new(watch.stdout.take().ok_or("no pipe")?).lines().map_while(Result::ok);
-    let mut shown =
-        lines.take(30).map(|line| serde_json::from_str::<Value>(&line).expect("each line is JSON"));
+    let mut watch = ha1
+        .command()
+        .args(["status", "--watch", "--json"])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let lines = BufReader::new(watch.stdout.take().ok_or("no pipe")?)
+        .lines()
+        .map_while(Result::ok);
+    let mut shown = lines
+        .take(30)
+        .map(|line| serde_json::from_str::<Value>(&line).expect("each line is JSON"));
     assert!(shown.any(|status| status["node"] == "ha1"));
     ha1.terminate()?;
     assert!(shown.any(|status| status["error"].is_string()));
@@ -70,11 +90,17 @@ fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Ou
     assert!(events("1h")?.contains("node.started"));
     assert!(!events("1ms")?.contains("node.started"));
     let later = events(&began)?;
-    assert!(later.contains(" vip.") && !later.contains("node.started"), "{later}");
+    assert!(
+        later.contains(" vip.") && !later.contains("node.started"),
+        "{later}"
+    );
     Ok(())
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "all tests have this signature")]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "all tests have this signature"
+)]
 fn each_command_has_completions_a_manual_page_and_help_in_80_columns(sandbox: Sandbox) -> Outcome {
     if !is_installed("man", "man-db") {
         return Ok(());
@@ -82,20 +108,39 @@ fn each_command_has_completions_a_manual_page_and_help_in_80_columns(sandbox: Sa
     let complete = |words: &[&str]| {
         let script = r#"source <("$0" completions bash); COMP_WORDS=(chinthe "$@"); COMP_CWORD=$#
             _chinthe chinthe "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
-        Command::new("bash").args(["-c", script, CHINTHE]).args(words).succeed()
+        Command::new("bash")
+            .args(["-c", script, CHINTHE])
+            .args(words)
+            .succeed()
     };
     assert_eq!(complete(&["status", "--wa"])?, "--watch\n");
     let commands = complete(&[""])?;
-    assert!(commands.contains(" status ") && !commands.contains("guard"), "{commands}");
-    Command::new(CHINTHE).arg("man").arg(sandbox.folder()).succeed()?;
+    assert!(
+        commands.contains(" status ") && !commands.contains("guard"),
+        "{commands}"
+    );
+    Command::new(CHINTHE)
+        .arg("man")
+        .arg(sandbox.folder())
+        .succeed()?;
     for command in commands.split_whitespace() {
         let help = Command::new(CHINTHE).args([command, "--help"]).succeed()?;
         assert!(fits(&help), "{help}");
         assert!(
-            command.starts_with('-') || sandbox.folder().join(format!("man1/chinthe-{command}.1")).exists()
+            command.starts_with('-')
+                || sandbox
+                    .folder()
+                    .join(format!("man1/chinthe-{command}.1"))
+                    .exists()
         );
     }
-    let page = |name: &str| Command::new("man").arg("-M").arg(sandbox.folder()).arg(name).succeed();
+    let page = |name: &str| {
+        Command::new("man")
+            .arg("-M")
+            .arg(sandbox.folder())
+            .arg(name)
+            .succeed()
+    };
     assert!(page("chinthe-events")?.contains("--since"));
     assert!(page("chinthe.toml")?.contains("vip.priority (default: 100)"));
     Ok(())
@@ -107,20 +152,27 @@ fn to_json(value: &DeValue<'_>) -> Value {
         DeValue::Integer(number) => json!(number.as_str().parse::<i64>().ok()),
         DeValue::Boolean(flag) => json!(flag),
         DeValue::Array(items) => items.iter().map(|item| to_json(item.get_ref())).collect(),
-        DeValue::Table(table) => {
-            table.iter().map(|(key, value)| (key.get_ref().to_string(), to_json(value.get_ref()))).collect()
-        }
+        DeValue::Table(table) => table
+            .iter()
+            .map(|(key, value)| (key.get_ref().to_string(), to_json(value.get_ref())))
+            .collect(),
         DeValue::Float(_) | DeValue::Datetime(_) => Value::Null,
     }
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "all tests have this signature")]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "all tests have this signature"
+)]
 fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outcome {
     const VALIDATOR: &str = "/usr/bin/jsonschema";
     if !is_installed(VALIDATOR, "python3-jsonschema") {
         return Ok(());
     }
-    let (schema, file) = (sandbox.folder().join("schema.json"), sandbox.folder().join("file.json"));
+    let (schema, file) = (
+        sandbox.folder().join("schema.json"),
+        sandbox.folder().join("file.json"),
+    );
     fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
         (POST.to_owned(), true),
@@ -130,11 +182,20 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
         (POST.replace("ha1 = 101", "ha1 = 300"), false),
         (POST.replace("\"100ms\"", "\"100\""), false),
         (POST.replace("interface = \"eth1\"", ""), false),
-        (POST.replace("interface = \"eth1\"", "announce = \"route\""), true),
+        (
+            POST.replace("interface = \"eth1\"", "announce = \"route\""),
+            true,
+        ),
     ] {
-        fs::write(&file, to_json(&DeValue::Table(DeTable::parse(&text)?.into_inner())).to_string())?;
+        fs::write(
+            &file,
+            to_json(&DeValue::Table(DeTable::parse(&text)?.into_inner())).to_string(),
+        )?;
         let mut validator = Command::new(VALIDATOR);
-        let result = validator.arg("-i").args([&file, &schema]).exit_with(&[i32::from(!is_valid)]);
+        let result = validator
+            .arg("-i")
+            .args([&file, &schema])
+            .exit_with(&[i32::from(!is_valid)]);
         assert!(result.is_ok(), "{result:?}\n{text}");
     }
     Ok(())
@@ -152,12 +213,17 @@ fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> 
         .stdout(Stdio::piped())
         .spawn()?;
     let mut input = lab.stdin.take().ok_or("no pipe")?;
-    let mut lines = BufReader::new(lab.stdout.take().ok_or("no pipe")?).lines().map_while(Result::ok);
+    let mut lines = BufReader::new(lab.stdout.take().ok_or("no pipe")?)
+        .lines()
+        .map_while(Result::ok);
     let url = lines
         .find_map(|line| line.strip_prefix("Its status page is ").map(str::to_owned))
         .ok_or("no page")?;
-    let get =
-        |path: &str| Command::new("curl").args(["-sf", "--noproxy", "*", &format!("{url}{path}")]).succeed();
+    let get = |path: &str| {
+        Command::new("curl")
+            .args(["-sf", "--noproxy", "*", &format!("{url}{path}")])
+            .succeed()
+    };
     for (action, holder) in [
         ("", "ha1"),
         ("drain holder", "ha2"),
@@ -169,7 +235,10 @@ fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> 
         writeln!(input, "{action}\nexpect holder {holder} within 20s\nstatus")?;
         assert!(lines.any(|line| line.starts_with(&format!("cluster myweb, seen from {holder}"))));
         assert!(get("")?.contains("<html"));
-        assert_eq!(serde_json::from_str::<Value>(&get("api/v1/status")?)?["node"], holder);
+        assert_eq!(
+            serde_json::from_str::<Value>(&get("api/v1/status")?)?["node"],
+            holder
+        );
     }
     writeln!(input, "quit")?;
     assert!(lab.wait()?.success());
@@ -177,12 +246,24 @@ fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> 
 }
 
 fn the_demo_observes_six_steps_and_counts_the_requests() -> Outcome {
-    let printed = Command::new(CHINTHE).args(["lab", "--script", "demo"]).succeed()?;
-    let steps = printed.lines().filter_map(|line| line.split_once(". ")?.0.parse::<u8>().ok());
-    assert!(steps.eq(1..=6) && fits(&printed) && printed.contains("web1 web2 web1 web2"), "{printed}");
+    let printed = Command::new(CHINTHE)
+        .args(["lab", "--script", "demo"])
+        .succeed()?;
+    let steps = printed
+        .lines()
+        .filter_map(|line| line.split_once(". ")?.0.parse::<u8>().ok());
+    assert!(
+        steps.eq(1..=6) && fits(&printed) && printed.contains("web1 web2 web1 web2"),
+        "{printed}"
+    );
     let last = printed.lines().last().unwrap_or_default();
-    let numbers: Vec<u64> = last.split(' ').filter_map(|word| word.parse().ok()).collect();
-    let [answered, all, _interruption] = numbers[..] else { return Err(printed.into()) };
+    let numbers: Vec<u64> = last
+        .split(' ')
+        .filter_map(|word| word.parse().ok())
+        .collect();
+    let [answered, all, _interruption] = numbers[..] else {
+        return Err(printed.into());
+    };
     assert!(answered <= all && answered * 100 >= all * 95, "{printed}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `chinthe doctor` on a healthy cluster, and the typical mistakes: the first command that an operator runs names the cause.
+//! `chinthe doctor` on a healthy cluster, and the typical mistakes: the first command that an
+//! operator runs names the cause.
 
 use std::error::Error;
 use std::fs;
@@ -46,19 +47,33 @@ fn doctor(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
     run(node, &["doctor", "--config", file, "--node", node.name()])
 }
 
-/// `chinthe doctor` on ha1 must end with `status`, and with a line of this level that contains the words and has a hint.
+/// `chinthe doctor` on ha1 must end with `status`, and with a line of this level that contains the
+/// words and has a hint.
 fn assert_finds(lab: &Lab, status: i32, level: &str, words: &str) -> Outcome {
     let (code, text) = doctor(lab.node("ha1")?)?;
-    let mut lines = text.lines().skip_while(|line| !(line.starts_with(level) && line.contains(words)));
-    assert!(lines.next().is_some(), "no {level} with {words:?} in:\n{text}");
-    assert!(lines.next().is_some_and(|line| line.trim_start().starts_with("hint: ")), "{text}");
+    let mut lines = text
+        .lines()
+        .skip_while(|line| !(line.starts_with(level) && line.contains(words)));
+    assert!(
+        lines.next().is_some(),
+        "no {level} with {words:?} in:\n{text}"
+    );
+    assert!(
+        lines
+            .next()
+            .is_some_and(|line| line.trim_start().starts_with("hint: ")),
+        "{text}"
+    );
     assert_eq!(code, Some(status), "{text}");
     Ok(())
 }
 
 fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
     assert!(POST.contains(from), "{from}");
-    Ok(fs::write(lab.node("ha1")?.config(), POST.replace(from, to))?)
+    Ok(fs::write(
+        lab.node("ha1")?.config(),
+        POST.replace(from, to),
+    )?)
 }
 
 /// Starts ha2 and waits until it holds the VIP.
@@ -89,16 +104,27 @@ fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: San
     let (status, text) = doctor(ha1)?;
     assert_eq!(status, Some(0), "{text}");
     assert!(text.contains("datagrams pass in both directions"), "{text}");
-    assert!(text.contains("`vi_1`: 192.168.56.69 is held by node `ha2`"), "{text}");
-    assert!(text.contains("multicast advertisements of `ha2` arrive on `eth1`"), "{text}");
+    assert!(
+        text.contains("`vi_1`: 192.168.56.69 is held by node `ha2`"),
+        "{text}"
+    );
+    assert!(
+        text.contains("multicast advertisements of `ha2` arrive on `eth1`"),
+        "{text}"
+    );
 
     ha1.start()?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()) && is_ready(ha1))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        has_vip(ha1.machine()) && is_ready(ha1)
+    })?;
     for node in lab.nodes() {
         let (status, text) = doctor(node)?;
         assert_eq!(status, Some(0), "{text}");
         assert!(text.contains("datagrams pass in both directions"), "{text}");
-        assert!(text.contains("port 0.0.0.0:80, service `myweb`: used by the running daemon"), "{text}");
+        assert!(
+            text.contains("port 0.0.0.0:80, service `myweb`: used by the running daemon"),
+            "{text}"
+        );
     }
     Ok(())
 }
@@ -111,9 +137,16 @@ fn a_wrong_interface_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
 
 fn a_port_in_use_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    let _web_server =
-        lab.machine("ha1")?.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?;
-    assert_finds(&lab, 1, "error", "port 0.0.0.0:80, service `myweb`: in use by another program")
+    let _web_server = lab
+        .machine("ha1")?
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?;
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "port 0.0.0.0:80, service `myweb`: in use by another program",
+    )
 }
 
 fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
@@ -124,10 +157,17 @@ fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600))?;
     ha2.start_with(|command| {
         command.env("CHINTHE_SECRET_FILE", &secret);
-        command.args(["run", "--node", "ha2", "--config"]).arg(ha2.config());
+        command
+            .args(["run", "--node", "ha2", "--config"])
+            .arg(ha2.config());
     })?;
     lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
-    assert_finds(&lab, 1, "error", "node `ha2`, 192.168.56.22 has another secret")
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "node `ha2`, 192.168.56.22 has another secret",
+    )
 }
 
 fn a_clock_that_is_wrong_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
@@ -138,11 +178,21 @@ fn a_clock_that_is_wrong_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
     let ha2 = lab.node("ha2")?;
     ha2.start_with(|command| {
-        command.env("LD_PRELOAD", library).env("FAKETIME", "+3600s").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-        command.args(["run", "--node", "ha2", "--config"]).arg(ha2.config());
+        command
+            .env("LD_PRELOAD", library)
+            .env("FAKETIME", "+3600s")
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        command
+            .args(["run", "--node", "ha2", "--config"])
+            .arg(ha2.config());
     })?;
     lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
-    assert_finds(&lab, 1, "error", "the clocks of node `ha2` and this host differ by 1h")
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "the clocks of node `ha2` and this host differ by 1h",
+    )
 }
 
 fn a_typo_and_a_missing_priority_are_named_by_check(sandbox: Sandbox) -> Outcome {
@@ -151,24 +201,44 @@ fn a_typo_and_a_missing_priority_are_named_by_check(sandbox: Sandbox) -> Outcome
     let file = ha1.config().to_str().ok_or("the path is text")?;
     rewrite(&lab, "interface = \"eth1\"", "interfaces = \"eth1\"")?;
     let (status, text) = run(ha1, &["check", file])?;
-    assert!(status == Some(1) && text.contains("did you mean `interface`"), "{text}");
+    assert!(
+        status == Some(1) && text.contains("did you mean `interface`"),
+        "{text}"
+    );
     rewrite(&lab, "priority = { ha1 = 101, ha2 = 100 }\n", "")?;
     let (status, text) = run(ha1, &["check", file])?;
-    assert!(status == Some(0) && text.contains("has no `priority`"), "{text}");
+    assert!(
+        status == Some(0) && text.contains("has no `priority`"),
+        "{text}"
+    );
     Ok(())
 }
 
 fn a_vip_of_another_subnet_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    rewrite(&lab, "address = \"192.168.56.69\"", "address = \"192.168.57.69\"")?;
-    assert_finds(&lab, 0, "warning", "192.168.57.69 is in no network of `eth1`")
+    rewrite(
+        &lab,
+        "address = \"192.168.56.69\"",
+        "address = \"192.168.57.69\"",
+    )?;
+    assert_finds(
+        &lab,
+        0,
+        "warning",
+        "192.168.57.69 is in no network of `eth1`",
+    )
 }
 
 fn a_firewall_between_the_nodes_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
     start_ha2(&lab)?;
     lab.cut("ha1", "ha2")?;
-    assert_finds(&lab, 1, "error", "its datagrams arrive here, but it doesn't answer")?;
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "its datagrams arrive here, but it doesn't answer",
+    )?;
     lab.heal("ha1", "ha2")?;
     lab.cut("ha2", "ha1")?;
     assert_finds(&lab, 1, "error", "the machine runs, but nothing answers")
@@ -182,12 +252,31 @@ fn a_closed_port_is_named_by_doctor_with_a_command_that_opens_it(sandbox: Sandbo
     let ha1 = lab.node("ha1")?;
     host::prepare(ha1)?;
     rewrite(&lab, "0.0.0.0:80", "0.0.0.0:81")?;
-    assert_finds(&lab, 1, "error", "nftables (chain `inet firewall input`) blocks 81/tcp")?;
-    let server = ha1.machine().namespace().within(|| TcpListener::bind("192.168.56.21:81"))?;
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "nftables (chain `inet firewall input`) blocks 81/tcp",
+    )?;
+    let server = ha1
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind("192.168.56.21:81"))?;
     let (client, address) = (lab.machine("client")?.namespace(), server.local_addr()?);
-    assert!(client.within(|| TcpStream::connect_timeout(&address, Duration::from_millis(300))).is_err());
-    for command in doctor(ha1)?.1.lines().filter_map(|line| line.trim().strip_prefix("sudo ")) {
-        ha1.machine().command("sh").args(["-c", command]).succeed()?;
+    assert!(
+        client
+            .within(|| TcpStream::connect_timeout(&address, Duration::from_millis(300)))
+            .is_err()
+    );
+    for command in doctor(ha1)?
+        .1
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("sudo "))
+    {
+        ha1.machine()
+            .command("sh")
+            .args(["-c", command])
+            .succeed()?;
     }
     client.within(|| TcpStream::connect_timeout(&address, PATIENCE))?;
     drop(server);
@@ -200,10 +289,20 @@ fn a_vip_that_is_used_elsewhere_is_named_by_doctor(sandbox: Sandbox) -> Outcome 
     let web1 = lab.machine("web1")?;
     web1.add_address(VIP, 24)?;
     let mac = web1.mac().map(|byte| format!("{byte:02x}")).join(":");
-    assert_finds(&lab, 1, "error", &format!("`vi_1`: {VIP} is used by another machine, {mac}"))?;
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        &format!("`vi_1`: {VIP} is used by another machine, {mac}"),
+    )?;
     web1.remove_address(VIP)?;
     lab.machine("ha1")?.add_address(IpAddr::from(VIP), 24)?;
-    assert_finds(&lab, 1, "error", "on `eth1` of this host, but chinthe doesn't hold it here")
+    assert_finds(
+        &lab,
+        1,
+        "error",
+        "on `eth1` of this host, but chinthe doesn't hold it here",
+    )
 }
 
 fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
@@ -212,10 +311,15 @@ fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
     // A copy of ha1 that was given another address.
     fs::write(
         ha2.config(),
-        POST.replace("ha1 = \"192.168.56.21\"\nha2 =", "ha2 = \"192.168.56.21\"\nha1 ="),
+        POST.replace(
+            "ha1 = \"192.168.56.21\"\nha2 =",
+            "ha2 = \"192.168.56.21\"\nha1 =",
+        ),
     )?;
     ha2.start_with(|command| {
-        command.args(["run", "--node", "ha1", "--config"]).arg(ha2.config());
+        command
+            .args(["run", "--node", "ha1", "--config"])
+            .arg(ha2.config());
     })?;
     lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
     assert_finds(&lab, 1, "error", "has the same name as this node, `ha1`")

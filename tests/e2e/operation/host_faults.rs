@@ -1,4 +1,5 @@
-//! Accidents on a node's machine that must not end or stall it: a broken log, a client that leaves, a stray signal.
+//! Accidents on a node's machine that must not end or stall it: a broken log, a client that leaves,
+//! a stray signal.
 
 use std::error::Error;
 use std::fs::File;
@@ -23,7 +24,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free),
 ];
 
-/// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon starts.
+/// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon
+/// starts.
 fn crash_and_take_port<T: Send>(
     scene: &Scene,
     bind: fn() -> io::Result<T>,
@@ -41,17 +43,30 @@ fn crash_and_take_port<T: Send>(
     Ok(other_program)
 }
 
-fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(sandbox: Sandbox) -> Outcome {
+fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || TcpListener::bind("0.0.0.0:80"))?;
-    await_problem(&scene.lab, "ha1", "listener_missing", &["`myweb`", "0.0.0.0:80 is in use"])?;
+    await_problem(
+        &scene.lab,
+        "ha1",
+        "listener_missing",
+        &["`myweb`", "0.0.0.0:80 is in use"],
+    )?;
     assert!(!is_ready(ha1) && !has_vip(ha1.machine()));
     ha1.command().arg("reload").succeed()?;
     let daemon = ha1.daemon()?;
     drop(other_program);
-    scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
-    assert!(!ha1.status()?["problems"].to_string().contains("listener_missing"));
+    scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        is_ready(ha1) && has_vip(ha1.machine())
+    })?;
+    assert!(
+        !ha1.status()?["problems"]
+            .to_string()
+            .contains("listener_missing")
+    );
     assert_eq!(ha1.daemon()?, daemon);
     Ok(scene.await_home()?)
 }
@@ -60,9 +75,13 @@ fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: San
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
-    scene.lab.wait_for("the error", PATIENCE, || ha1.log_text().contains("sport = :7780"))?;
+    scene.lab.wait_for("the error", PATIENCE, || {
+        ha1.log_text().contains("sport = :7780")
+    })?;
     drop(other_program);
-    scene.lab.wait_for("another daemon", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
+    scene.lab.wait_for("another daemon", PATIENCE, || {
+        is_ready(ha1) && has_vip(ha1.machine())
+    })?;
     Ok(scene.await_home()?)
 }
 
@@ -70,14 +89,18 @@ fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) ->
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
-    scene.lab.wait_for("another daemon", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
-    scene
-        .lab
-        .wait_for("a warning", PATIENCE, || ha1.log_text().contains("port 7781 of 127.0.0.1 is in use"))?;
+    scene.lab.wait_for("another daemon", PATIENCE, || {
+        is_ready(ha1) && has_vip(ha1.machine())
+    })?;
+    scene.lab.wait_for("a warning", PATIENCE, || {
+        ha1.log_text().contains("port 7781 of 127.0.0.1 is in use")
+    })?;
     Ok(scene.await_home()?)
 }
 
-fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(sandbox: Sandbox) -> Outcome {
+fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let (_stopped_reader, mut full_pipe) = io::pipe()?;
@@ -90,13 +113,21 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(sandbo
     for (name, log) in logs {
         let copy = log.try_clone()?;
         ha1.start_with(|command| {
-            command.args(["run", "--node", "ha1", "--config"]).arg(ha1.config()).stdout(copy).stderr(log);
+            command
+                .args(["run", "--node", "ha1", "--config"])
+                .arg(ha1.config())
+                .stdout(copy)
+                .stderr(log);
         })?;
-        lab.wait_for(&format!("the start with {name}"), PATIENCE, || is_ready(ha1))?;
+        lab.wait_for(&format!("the start with {name}"), PATIENCE, || {
+            is_ready(ha1)
+        })?;
         let daemon = ha1.daemon()?;
         ha1.crash()?;
         lab.wait_for(&format!("another daemon with {name}"), PATIENCE, || {
-            ha1.daemon().is_ok_and(|other| other != daemon) && is_ready(ha1) && has_vip(ha1.machine())
+            ha1.daemon().is_ok_and(|other| other != daemon)
+                && is_ready(ha1)
+                && has_vip(ha1.machine())
         })?;
         ha1.terminate()?;
         assert!(ha1.wait_exit(PATIENCE)?.success(), "{name}");
@@ -107,7 +138,8 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(sandbo
 fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
-    let processes = || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
+    let processes =
+        || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
     let before = processes()?;
     for process in before {
         kill_process(process, Signal::USR1)?;
@@ -121,7 +153,10 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
     ];
     let abandon = |line: &str, body: &str, yields: usize| -> io::Result<()> {
         let head = "HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
-        let request = format!("{line} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let request = format!(
+            "{line} {head}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
         let mut client = UnixStream::connect(ha1.machine().run_folder().join("admin.sock"))?;
         client.write_all(request.as_bytes())?;
         (0..yields).for_each(|_| std::thread::yield_now());
@@ -131,14 +166,21 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
         // The clients leave at different moments of their requests.
         (0..times).try_for_each(|attempt| abandon(line, body, attempt % 50))?;
     }
-    // On a busy machine all of them can have left before the daemon reads. Then further ones stay longer.
+    // On a busy machine all of them can have left before the daemon reads. Then further ones stay
+    // longer.
     let mut yields = 50;
-    scene.lab.wait_for("an abandoned request to arrive", PATIENCE, || {
-        yields = (yields * 2).min(1_000_000);
-        abandon(requests[0].0, ready, yields).is_ok() && ha1.log_text().contains("operator.said")
-    })?;
+    scene
+        .lab
+        .wait_for("an abandoned request to arrive", PATIENCE, || {
+            yields = (yields * 2).min(1_000_000);
+            abandon(requests[0].0, ready, yields).is_ok()
+                && ha1.log_text().contains("operator.said")
+        })?;
     scene.lab.wait_for("a command to work", PATIENCE, || {
-        ha1.command().args(["ready", "myweb/web1"]).succeed().is_ok()
+        ha1.command()
+            .args(["ready", "myweb/web1"])
+            .succeed()
+            .is_ok()
     })?;
     assert_eq!(processes()?, before);
     assert!(!ha1.log_text().contains("panicked"));

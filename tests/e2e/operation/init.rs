@@ -21,8 +21,10 @@ const ARGUMENTS: &str = "--vip 192.168.56.69 --node ha1=192.168.56.21 --node ha2
 
 /// The files that `init` writes: configuration and secret. Their directory doesn't exist before.
 fn files(node: &Node) -> [PathBuf; 2] {
-    ["chinthe.toml", "secret"]
-        .map(|name| node.config().with_file_name(format!("init-{}/{name}", node.name())))
+    ["chinthe.toml", "secret"].map(|name| {
+        node.config()
+            .with_file_name(format!("init-{}/{name}", node.name()))
+    })
 }
 
 fn init(node: &Node, arguments: &str) -> Command {
@@ -42,14 +44,22 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let [config, secret] = files(ha1);
     let printed = init(ha1, ARGUMENTS).succeed()?;
-    assert!(printed.contains("192.168.56.69 is in the network of `eth1`"), "{printed}");
-    assert!(printed.contains(&format!("\n  sudo chinthe init {ARGUMENTS} ")), "{printed}");
+    assert!(
+        printed.contains("192.168.56.69 is in the network of `eth1`"),
+        "{printed}"
+    );
+    assert!(
+        printed.contains(&format!("\n  sudo chinthe init {ARGUMENTS} ")),
+        "{printed}"
+    );
     assert!(!printed.contains(fs::read_to_string(&secret)?.trim()));
     assert_eq!(fs::metadata(&secret)?.permissions().mode() & 0o777, 0o600);
 
     init(ha2, ARGUMENTS).stdin(File::open(&secret)?).succeed()?;
     assert!(
-        init(ha1, "--vip 192.168.56.70 --node a=192.168.56.21").exit_with(&[1])?.contains("exists already")
+        init(ha1, "--vip 192.168.56.70 --node a=192.168.56.21")
+            .exit_with(&[1])?
+            .contains("exists already")
     );
     for (first, second) in files(ha1).iter().zip(files(ha2)) {
         assert_eq!(fs::read(first)?, fs::read(second)?);

@@ -30,11 +30,17 @@ fn file(node: &Node, name: &str) -> PathBuf {
     node.machine().run_folder().join(name)
 }
 
-/// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to the file `calls`.
+/// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to
+/// the file `calls`.
 fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scene, Box<dyn Error>> {
-    let text =
-        POST.replace("track =", &format!("notify = ['/bin/sh', '/run/chinthe/script']\n{options}\ntrack ="));
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let text = POST.replace(
+        "track =",
+        &format!("notify = ['/bin/sh', '/run/chinthe/script']\n{options}\ntrack ="),
+    );
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         let script = format!("#!/bin/sh\nexec >> /run/chinthe/calls\n{lines}\n");
         for (name, text, mode) in [("script", &*script, mode), ("calls", "", 0o666)] {
@@ -48,11 +54,16 @@ fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scen
 
 fn await_last_call(scene: &Scene, node: &str, line: &str) -> Outcome {
     let calls = file(scene.node(node)?, "calls");
-    let is_last = || fs::read_to_string(&calls).is_ok_and(|calls| calls.lines().last() == Some(line));
-    Ok(scene.lab.wait_for(&format!("`{line}` on {node}"), PATIENCE, is_last)?)
+    let is_last =
+        || fs::read_to_string(&calls).is_ok_and(|calls| calls.lines().last() == Some(line));
+    Ok(scene
+        .lab
+        .wait_for(&format!("`{line}` on {node}"), PATIENCE, is_last)?)
 }
 
-fn a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop(sandbox: Sandbox) -> Outcome {
+fn a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop(
+    sandbox: Sandbox,
+) -> Outcome {
     // The daemon has to wait for the last call.
     let lines = "[ $CHINTHE_CAUSE = shutdown ] && sleep 0.7\n\
                  grep -q '^CapPrm:.0*$' /proc/self/status && echo $* $CHINTHE_NODE $CHINTHE_ADDRESSES";
@@ -67,39 +78,55 @@ fn a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop(sandbox:
     await_last_call(&scene, "ha2", "INSTANCE vi_1 MASTER 102 ha2 192.168.56.69")?;
     await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
     let calls = fs::read_to_string(file(ha1, "calls"))?;
-    assert!(calls.starts_with("stop 0\nINSTANCE vi_1 FAULT"), "the upgrade must add no call: {calls}");
+    assert!(
+        calls.starts_with("stop 0\nINSTANCE vi_1 FAULT"),
+        "the upgrade must add no call: {calls}"
+    );
     Ok(())
 }
 
-/// The line of `proc_pid_stat(5)` for each thread of a process. It begins with the id, the name in brackets, and the state.
+/// The line of `proc_pid_stat(5)` for each thread of a process. It begins with the id, the name in
+/// brackets, and the state.
 fn thread_states(process: Pid) -> impl Iterator<Item = String> {
-    let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let threads = fs::read_dir(format!("/proc/{process}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
     threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok())
 }
 
 fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sandbox) -> Outcome {
-    let scene =
-        start(sandbox, "", "echo $3; until [ -e /run/chinthe/$3 ]; do sleep 0.05; done; echo done", 0o755)?;
+    let scene = start(
+        sandbox,
+        "",
+        "echo $3; until [ -e /run/chinthe/$3 ]; do sleep 0.05; done; echo done",
+        0o755,
+    )?;
     let ha1 = scene.node("ha1")?;
     await_last_call(&scene, "ha1", "MASTER")?;
     let (old, began, first_term) = (ha1.daemon()?, Instant::now(), term(ha1)?);
     kill_process(ha1.launcher()?, Signal::USR2)?;
-    // This thread ends when the new daemon is ready. The script keeps the old one from offering its state.
+    // This thread ends when the new daemon is ready. The script keeps the old one from offering its
+    // state.
     let is_starting = || thread_states(old).any(|state| state.contains("(upgrade)"));
-    scene
-        .lab
-        .wait_for("a new daemon", PATIENCE, || ha1.daemon().is_ok_and(|new| new != old) && !is_starting())?;
+    scene.lab.wait_for("a new daemon", PATIENCE, || {
+        ha1.daemon().is_ok_and(|new| new != old) && !is_starting()
+    })?;
     let new = ha1.daemon()?;
     kill_process(new, Signal::STOP)?;
     // The other threads run until the main thread has had the CPU time to handle the signal.
     let is_stopped = || thread_states(new).all(|state| state.contains(") T "));
-    scene.lab.wait_for("the new daemon to stop", PATIENCE, is_stopped)?;
+    scene
+        .lab
+        .wait_for("the new daemon to stop", PATIENCE, is_stopped)?;
     fs::write(file(ha1, "MASTER"), "")?;
     await_last_call(&scene, "ha1", "done")?;
     // Longer than any offer of the state lasts.
     answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
     kill_process(new, Signal::CONT)?;
-    scene.lab.wait_for("the old daemon to end", PATIENCE, || test_kill_process(old).is_err())?;
+    scene.lab.wait_for("the old daemon to end", PATIENCE, || {
+        test_kill_process(old).is_err()
+    })?;
     answers(&scene, began, 1)?;
     assert_eq!((ha1.daemon()?, term(ha1)?), (new, first_term));
     Ok(())
@@ -107,15 +134,30 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
 
 fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: Sandbox) -> Outcome {
     let options = "notify_timeout = '1h'";
-    let scene = start(sandbox, options, "echo $3; [ $3 = MASTER ] || sleep 100", 0o755)?;
+    let scene = start(
+        sandbox,
+        options,
+        "echo $3; [ $3 = MASTER ] || sleep 100",
+        0o755,
+    )?;
     await_last_call(&scene, "ha2", "BACKUP")?;
-    let upgrade = scene.node("ha2")?.command().arg("upgrade").exit_with(&[1])?;
-    assert!(upgrade.starts_with("error: a command of `notify` still runs"), "{upgrade:?}");
+    let upgrade = scene
+        .node("ha2")?
+        .command()
+        .arg("upgrade")
+        .exit_with(&[1])?;
+    assert!(
+        upgrade.starts_with("error: a command of `notify` still runs"),
+        "{upgrade:?}"
+    );
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     await_last_call(&scene, "ha2", "MASTER")?;
 
     let ha2 = scene.node("ha2")?;
-    fs::write(ha2.config(), fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"))?;
+    fs::write(
+        ha2.config(),
+        fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"),
+    )?;
     ha2.command().arg("reload").succeed()?;
     scene.node("ha1")?.power_on()?;
     await_problem(&scene.lab, "ha2", "notify_failed", &["killed after 200ms"])
@@ -124,9 +166,19 @@ fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: S
 fn a_script_that_others_can_write_is_refused_and_a_reload_repeats_it(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "", "echo $3", 0o757)?;
     for node in scene.lab.nodes() {
-        await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
+        await_problem(
+            &scene.lab,
+            node.name(),
+            "notify_failed",
+            &[node.name(), "others can write"],
+        )?;
         node.command().arg("upgrade").succeed()?;
-        await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
+        await_problem(
+            &scene.lab,
+            node.name(),
+            "notify_failed",
+            &[node.name(), "others can write"],
+        )?;
         assert_eq!(fs::read_to_string(file(node, "calls"))?, "");
         fs::set_permissions(file(node, "script"), Permissions::from_mode(0o755))?;
         node.reload()?;
@@ -136,13 +188,21 @@ fn a_script_that_others_can_write_is_refused_and_a_reload_repeats_it(sandbox: Sa
 }
 
 fn only_the_command_that_has_failed_is_repeated_until_it_succeeds(sandbox: Sandbox) -> Outcome {
-    let on_master =
-        "notify_master = ['/bin/sh', '-c', 'echo master >> /run/chinthe/calls; test -e /run/chinthe/works']";
+    let on_master = "notify_master = ['/bin/sh', '-c', 'echo master >> /run/chinthe/calls; test -e /run/chinthe/works']";
     let scene = start(sandbox, on_master, "echo $3", 0o755)?;
     let ha1 = scene.node("ha1")?;
-    let count = |line| fs::read_to_string(file(ha1, "calls")).map_or(0, |calls| calls.matches(line).count());
-    scene.lab.wait_for("two repetitions", PATIENCE, || count("master") >= 3)?;
-    await_problem(&scene.lab, "ha2", "notify_failed", &["ha1", "exit status 1"])?;
+    let count = |line| {
+        fs::read_to_string(file(ha1, "calls")).map_or(0, |calls| calls.matches(line).count())
+    };
+    scene
+        .lab
+        .wait_for("two repetitions", PATIENCE, || count("master") >= 3)?;
+    await_problem(
+        &scene.lab,
+        "ha2",
+        "notify_failed",
+        &["ha1", "exit status 1"],
+    )?;
     fs::write(file(ha1, "works"), "")?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     assert_eq!(count("MASTER"), 1);
@@ -160,9 +220,13 @@ fn the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path
     await_last_call(&scene, "ha1", "MASTER conflict")?;
     scene.await_home()?;
     drop_packets(ha1.machine(), "input", "tcp dport 80")?;
-    let has_repeated =
-        || fs::read_to_string(file(ha1, "calls")).is_ok_and(|calls| calls.contains("MASTER path_failed"));
-    Ok(scene.lab.wait_for("the command for the failed path", PATIENCE, has_repeated)?)
+    let has_repeated = || {
+        fs::read_to_string(file(ha1, "calls"))
+            .is_ok_and(|calls| calls.contains("MASTER path_failed"))
+    };
+    Ok(scene
+        .lab
+        .wait_for("the command for the failed path", PATIENCE, has_repeated)?)
 }
 
 fn a_node_that_starts_as_no_candidate_reports_fault(sandbox: Sandbox) -> Outcome {
@@ -170,9 +234,14 @@ fn a_node_that_starts_as_no_candidate_reports_fault(sandbox: Sandbox) -> Outcome
     let ha2 = scene.node("ha2")?;
     ha2.command().args(["drain", "--node", "ha2"]).succeed()?;
     await_last_call(&scene, "ha2", "FAULT drain")?;
-    scene.lab.wait_for("ha1 to have the override", PATIENCE, || {
-        scene.node("ha1").and_then(Node::status).is_ok_and(|status| status["overrides"].is_array())
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to have the override", PATIENCE, || {
+            scene
+                .node("ha1")
+                .and_then(Node::status)
+                .is_ok_and(|status| status["overrides"].is_array())
+        })?;
     ha2.terminate()?;
     ha2.wait_exit(PATIENCE)?;
     fs::write(file(ha2, "calls"), "")?;

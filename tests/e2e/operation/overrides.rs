@@ -38,7 +38,11 @@ fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Err
 /// Like [`say`], but the command must succeed.
 fn well(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error>> {
     let (status, said) = say(node, words)?;
-    if status == Some(0) { Ok(said) } else { Err(format!("{words:?}: {status:?}: {said}").into()) }
+    if status == Some(0) {
+        Ok(said)
+    } else {
+        Err(format!("{words:?}: {status:?}: {said}").into())
+    }
 }
 
 fn shows(node: &Node, web: &str, admin: &str, health: &str) -> bool {
@@ -54,9 +58,9 @@ fn admin_metric(node: &Node, web: &str, state: &str) -> Result<Option<f64>, LabE
 /// Waits for so many answers to requests after `since`. Returns the number per backend.
 fn answers(scene: &Scene, since: Instant) -> Result<[u64; 2], LabError> {
     const ENOUGH: u64 = 50;
-    scene
-        .lab
-        .wait_for("the client's answers", PATIENCE, || scene.client.tally(since).answered() >= ENOUGH)?;
+    scene.lab.wait_for("the client's answers", PATIENCE, || {
+        scene.client.tally(since).answered() >= ENOUGH
+    })?;
     let tally = scene.client.tally(since);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(["web1", "web2"].map(|web| tally.answers.get(web).copied().unwrap_or_default()))
@@ -72,7 +76,9 @@ fn open_connections(lab: &Lab) -> Result<Vec<TcpStream>, Box<dyn Error>> {
         Ok(stream)
     };
     let space = lab.machine("client")?.namespace();
-    Ok((0..MANY).map(|_| space.within(open)).collect::<Result<_, _>>()?)
+    Ok((0..MANY)
+        .map(|_| space.within(open))
+        .collect::<Result<_, _>>()?)
 }
 
 /// Completes the request. Returns the backend that answers.
@@ -88,14 +94,21 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("both backends to be up", PATIENCE, || {
-        ["web1", "web2"].into_iter().all(|web| shows(ha1, web, "ready", "up"))
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "ready", "up"))
     })?;
     let accepted = scene.lab.web("web1")?.accepted();
     let open = open_connections(&scene.lab)?;
-    scene.lab.wait_for("web1 to have some of them", PATIENCE, || {
-        scene.lab.web("web1").is_ok_and(|web| web.accepted() > accepted)
-            && backend(ha1, "web1").is_ok_and(|b| b["connections_active"].as_u64() >= Some(2))
-    })?;
+    scene
+        .lab
+        .wait_for("web1 to have some of them", PATIENCE, || {
+            scene
+                .lab
+                .web("web1")
+                .is_ok_and(|web| web.accepted() > accepted)
+                && backend(ha1, "web1").is_ok_and(|b| b["connections_active"].as_u64() >= Some(2))
+        })?;
 
     assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
     let told = Instant::now();
@@ -110,7 +123,10 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     // The connections stayed open, and the same backends answer them.
     let answers_to_open: Vec<String> = open.into_iter().map(finish).collect::<Result<_, _>>()?;
     for web in ["web1", "web2"] {
-        assert!(answers_to_open.iter().any(|answer| answer == web), "{answers_to_open:?}");
+        assert!(
+            answers_to_open.iter().any(|answer| answer == web),
+            "{answers_to_open:?}"
+        );
     }
 
     assert_eq!(well(ha1, &["ready", "myweb/web1"])?, "myweb/web1: ready\n");
@@ -118,7 +134,9 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     assert!(web1 > 0);
     let log = ha1.log_text();
     assert!(
-        log.contains("operator.said of=\"myweb/web1\" says=\"drain\" lasting=\"until changed\" by=\"user "),
+        log.contains(
+            "operator.said of=\"myweb/web1\" says=\"drain\" lasting=\"until changed\" by=\"user "
+        ),
         "{log}"
     );
     Ok(())
@@ -132,24 +150,36 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
     let ha2 = scene.node("ha2")?;
     let address = scene.lab.machine("ha2")?.address();
     let mut at = ["web1", "web2"].map(|web| scene.lab.machine(web).map(Sniffer::at));
-    let [Ok(Ok(web1)), Ok(Ok(web2))] = &mut at else { return Err("no sniffers".into()) };
-    let probes = |sniffer: &mut Sniffer| {
-        sniffer.heard().iter().filter(|p| p.opens() && p.from == address && p.port == 80).count()
+    let [Ok(Ok(web1)), Ok(Ok(web2))] = &mut at else {
+        return Err("no sniffers".into());
     };
-    scene.lab.wait_for("web1 to be up", PATIENCE, || shows(ha2, "web1", "ready", "up"))?;
+    let probes = |sniffer: &mut Sniffer| {
+        sniffer
+            .heard()
+            .iter()
+            .filter(|p| p.opens() && p.from == address && p.port == 80)
+            .count()
+    };
+    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+        shows(ha2, "web1", "ready", "up")
+    })?;
 
     well(ha2, &["drain", "myweb/web1"])?;
     probes(web1);
     let mut seen = 0;
-    scene.lab.wait_for("probes of a drained backend", PATIENCE, || {
-        seen += probes(web1);
-        seen >= 3
-    })?;
+    scene
+        .lab
+        .wait_for("probes of a drained backend", PATIENCE, || {
+            seen += probes(web1);
+            seen >= 3
+        })?;
     assert!(shows(ha2, "web1", "drain", "up"));
 
     well(ha2, &["maint", "myweb/web1"])?;
     // A check that had already started.
-    scene.lab.wait_for("probes of web2", PATIENCE, || probes(web2) > 0)?;
+    scene
+        .lab
+        .wait_for("probes of web2", PATIENCE, || probes(web2) > 0)?;
     probes(web1);
     let (mut paused, mut others) = (0, 0);
     scene.lab.wait_for("probes of web2", PATIENCE, || {
@@ -168,13 +198,20 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     let config = POST.replace("interval = \"2s\"", "interval = \"10m\"");
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || shows(ha1, "web1", "ready", "up"))?;
+    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+        shows(ha1, "web1", "ready", "up")
+    })?;
     assert_eq!(well(ha1, &["maint", "*/web1"])?, "*/web1: maint\n");
     assert!(shows(ha1, "web1", "maint", "unknown"));
     well(ha1, &["ready", "*/web1"])?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || shows(ha1, "web1", "ready", "up"))?;
+    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+        shows(ha1, "web1", "ready", "up")
+    })?;
     let log = ha1.log_text();
-    assert!(log.contains("backend.up service=\"myweb\" backend=\"web1\" from=\"unknown\""), "{log}");
+    assert!(
+        log.contains("backend.up service=\"myweb\" backend=\"web1\" from=\"unknown\""),
+        "{log}"
+    );
     // The backend was never down in between.
     assert!(!log.contains("backend.down"), "{log}");
 
@@ -182,7 +219,9 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     well(ha1, &["maint", "myweb/web1"])?;
     scene.lab.web("web1")?.stop()?;
     well(ha1, &["ready", "myweb/web1"])?;
-    scene.lab.wait_for("web1 to be down", PATIENCE, || shows(ha1, "web1", "ready", "down"))?;
+    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+        shows(ha1, "web1", "ready", "down")
+    })?;
     Ok(())
 }
 
@@ -190,8 +229,13 @@ fn an_override_ends_after_its_time(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     let said = well(ha1, &["drain", "myweb/web1", "--for", "1s"])?;
-    assert!(said.starts_with("myweb/web1: drain until 20") && said.ends_with("Z\n"), "{said}");
-    scene.lab.wait_for("it to run out", PATIENCE, || shows(ha1, "web1", "ready", "up"))?;
+    assert!(
+        said.starts_with("myweb/web1: drain until 20") && said.ends_with("Z\n"),
+        "{said}"
+    );
+    scene.lab.wait_for("it to run out", PATIENCE, || {
+        shows(ha1, "web1", "ready", "up")
+    })?;
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
     let [web1, _] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 0);
@@ -201,8 +245,12 @@ fn an_override_ends_after_its_time(sandbox: Sandbox) -> Outcome {
 fn a_weight_of_0_gets_nothing_until_it_is_the_default_again(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let weighs = |weight: u64| backend(ha1, "web1").is_ok_and(|backend| backend["weight"] == weight);
-    assert_eq!(well(ha1, &["weight", "myweb/web1", "0"])?, "myweb/web1: weight 0\n");
+    let weighs =
+        |weight: u64| backend(ha1, "web1").is_ok_and(|backend| backend["weight"] == weight);
+    assert_eq!(
+        well(ha1, &["weight", "myweb/web1", "0"])?,
+        "myweb/web1: weight 0\n"
+    );
     assert!(weighs(0));
     let [web1, _] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
     assert_eq!(web1, 0);
@@ -210,7 +258,10 @@ fn a_weight_of_0_gets_nothing_until_it_is_the_default_again(sandbox: Sandbox) ->
     assert!(weighs(3));
     let [web1, web2] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 2 * web2 && web2 > 0, "{web1} and {web2}");
-    assert_eq!(well(ha1, &["weight", "myweb/web1", "default"])?, "myweb/web1: weight as configured\n");
+    assert_eq!(
+        well(ha1, &["weight", "myweb/web1", "default"])?,
+        "myweb/web1: weight as configured\n"
+    );
     assert!(weighs(1));
     Ok(())
 }
@@ -220,20 +271,32 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
     let say = |words: &'static [&'static str]| {
         move |lab: &Lab| {
             let said = well(lab.node("ha1")?, words);
-            said.map(drop).map_err(|e| LabError::Answer { node: "ha1".into(), problem: e.to_string() })
+            said.map(drop).map_err(|e| LabError::Answer {
+                node: "ha1".into(),
+                problem: e.to_string(),
+            })
         }
     };
     let (began, _) = scene.moves_to("ha2", say(&["drain", "--node", "ha1"]))?;
     scene.assert_only_in_flight_failed(began);
     let ha1 = scene.node("ha1")?;
     let status = ha1.status()?;
-    assert_eq!((&status["vips"][0]["state"], &status["ready"]), (&"initialize".into(), &true.into()));
+    assert_eq!(
+        (&status["vips"][0]["state"], &status["ready"]),
+        (&"initialize".into(), &true.into())
+    );
     assert_eq!(status["members"][0]["admin"], "drain", "{status}");
-    scene.lab.wait_for("the other node to show it, too", PATIENCE, || {
-        let status = scene.node("ha2").and_then(Node::status);
-        status.is_ok_and(|status| status["members"][0]["admin"] == "drain")
-    })?;
-    assert!(ha1.log_text().contains("to=\"initialize\" cause=\"drain\""), "{}", ha1.log_text());
+    scene
+        .lab
+        .wait_for("the other node to show it, too", PATIENCE, || {
+            let status = scene.node("ha2").and_then(Node::status);
+            status.is_ok_and(|status| status["members"][0]["admin"] == "drain")
+        })?;
+    assert!(
+        ha1.log_text().contains("to=\"initialize\" cause=\"drain\""),
+        "{}",
+        ha1.log_text()
+    );
     let (code, table) = self::say(ha1, &["status"])?;
     assert!(code.is_some() && table.contains("alive (drain)"), "{table}");
     scene.moves_to("ha1", say(&["ready", "--node", "ha1"]))?;
@@ -270,10 +333,14 @@ fn changes_over_tcp_need_the_token(sandbox: Sandbox) -> Outcome {
 
     let drain = ["drain", "myweb/web1", "--admin", URL];
     let (status, said) = say(ha1, &[&drain[..], &["--token-file", &wrong]].concat())?;
-    assert!(status == Some(1) && said.contains("the token is wrong"), "{said}");
+    assert!(
+        status == Some(1) && said.contains("the token is wrong"),
+        "{said}"
+    );
     let (status, said) = say(ha1, &drain)?;
     assert!(
-        status == Some(1) && said.contains("hint: give the file with the token: `--token-file FILE`"),
+        status == Some(1)
+            && said.contains("hint: give the file with the token: `--token-file FILE`"),
         "{said}"
     );
     assert!(backend(ha1, "web1")?["admin"] == "ready");
@@ -282,9 +349,16 @@ fn changes_over_tcp_need_the_token(sandbox: Sandbox) -> Outcome {
     assert!(backend(ha1, "web1")?["admin"] == "drain");
     // The configuration also has the path of the token.
     let config = ha1.config().to_string_lossy().into_owned();
-    well(ha1, &["ready", "myweb/web1", "--admin", URL, "--config", &config])?;
+    well(
+        ha1,
+        &["ready", "myweb/web1", "--admin", URL, "--config", &config],
+    )?;
     assert!(backend(ha1, "web1")?["admin"] == "ready");
-    assert!(ha1.log_text().contains("by=\"token from 127.0.0.1\""), "{}", ha1.log_text());
+    assert!(
+        ha1.log_text().contains("by=\"token from 127.0.0.1\""),
+        "{}",
+        ha1.log_text()
+    );
     Ok(())
 }
 
@@ -292,7 +366,9 @@ fn a_token_that_others_can_read_stops_the_start(sandbox: Sandbox) -> Outcome {
     let lab = with_token(sandbox, 0o644)?;
     let ha1 = lab.node("ha1")?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2));
-    lab.wait_for("its last words", PATIENCE, || ha1.log_text().contains("hint: run `chmod 640` on it"))?;
+    lab.wait_for("its last words", PATIENCE, || {
+        ha1.log_text().contains("hint: run `chmod 640` on it")
+    })?;
     Ok(())
 }
 
@@ -300,10 +376,22 @@ fn a_wrong_name_changes_nothing_and_gets_a_suggestion(sandbox: Sandbox) -> Outco
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     for (words, part) in [
-        (&["drain", "myweb/wep1"][..], "there is no backend of `myweb` called `wep1`: did you mean `web1`?"),
-        (&["drain", "mywep/web1"], "there is no service called `mywep`: did you mean `myweb`?"),
-        (&["maint", "*/web11"], "there is no backend called `web11`: did you mean `web1`?"),
-        (&["drain", "--node", "ha3"], "there is no node called `ha3`: did you mean `ha1`?"),
+        (
+            &["drain", "myweb/wep1"][..],
+            "there is no backend of `myweb` called `wep1`: did you mean `web1`?",
+        ),
+        (
+            &["drain", "mywep/web1"],
+            "there is no service called `mywep`: did you mean `myweb`?",
+        ),
+        (
+            &["maint", "*/web11"],
+            "there is no backend called `web11`: did you mean `web1`?",
+        ),
+        (
+            &["drain", "--node", "ha3"],
+            "there is no node called `ha3`: did you mean `ha1`?",
+        ),
         (&["drain", "web1"], "`SERVICE/BACKEND`"),
         (&["drain", "myweb/web1", "--for", "30"], "has no unit"),
         // Without a configured token, changes over TCP are refused.
@@ -311,7 +399,10 @@ fn a_wrong_name_changes_nothing_and_gets_a_suggestion(sandbox: Sandbox) -> Outco
     ] {
         let (status, said) = say(ha1, words)?;
         assert_eq!(status, Some(1), "{words:?}: {said}");
-        assert!(said.starts_with("error: ") && said.contains(part) && said.contains("\nhint: "), "{said}");
+        assert!(
+            said.starts_with("error: ") && said.contains(part) && said.contains("\nhint: "),
+            "{said}"
+        );
     }
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
     assert!(shows(ha1, "web1", "ready", "up"));

@@ -28,7 +28,9 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {
-    node.metric(&format!("chinthe_config_reloads_total{{result=\"{result}\"}}"))
+    node.metric(&format!(
+        "chinthe_config_reloads_total{{result=\"{result}\"}}"
+    ))
 }
 
 /// Each reload changes a weight. Every tenth one is triggered by a signal.
@@ -68,12 +70,20 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
     assert_eq!(reloads(ha1, "success")?, Some(f64::from(MANY + 1)));
     // A few descriptors belong to current clients.
     let after = descriptors()?.ok_or("no descriptors")?;
-    assert!(after < before + 30.0, "{before} descriptors before, {after} after");
-    scene.lab.wait_for("the log to have the last signal's reload", PATIENCE, || {
-        ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10
-    })?;
+    assert!(
+        after < before + 30.0,
+        "{before} descriptors before, {after} after"
+    );
+    scene
+        .lab
+        .wait_for("the log to have the last signal's reload", PATIENCE, || {
+            ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10
+        })?;
     let log = ha1.log_text();
-    assert!(!log.contains("vip.released") && !log.contains("node.not_ready"), "{log}");
+    assert!(
+        !log.contains("vip.released") && !log.contains("node.not_ready"),
+        "{log}"
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -86,9 +96,14 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     let lower = with(&original, "ha1 = 101", "ha1 = 90");
     let before = digest(ha1)?;
     let lowered = |lab: &chinthe_lab::Lab| {
-        let said = change(lab.node("ha1")?, &lower)
-            .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })?;
-        assert!(said.starts_with("reloaded: vi_1: priority (config "), "{said}");
+        let said = change(lab.node("ha1")?, &lower).map_err(|error| LabError::Answer {
+            node: "ha1".into(),
+            problem: error.to_string(),
+        })?;
+        assert!(
+            said.starts_with("reloaded: vi_1: priority (config "),
+            "{said}"
+        );
         Ok(())
     };
     let (began, _) = scene.moves_to("ha2", lowered)?;
@@ -96,17 +111,25 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     let now = digest(ha1)?;
     assert_ne!(before, now);
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 92);
-    scene.lab.wait_for("ha2 to see what ha1 runs by", PATIENCE, || {
-        ha2.status().is_ok_and(|status| status["members"].to_string().contains(&now))
-    })?;
-    // Health views of a member with another configuration are ignored. With the same one they count again.
+    scene
+        .lab
+        .wait_for("ha2 to see what ha1 runs by", PATIENCE, || {
+            ha2.status()
+                .is_ok_and(|status| status["members"].to_string().contains(&now))
+        })?;
+    // Health views of a member with another configuration are ignored. With the same one they count
+    // again.
     change(ha2, &with(&file(ha2)?, "ha1 = 101", "ha1 = 90"))?;
-    scene.lab.wait_for("ha1 to know what ha2 sees", PATIENCE, || {
-        backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to know what ha2 sees", PATIENCE, || {
+            backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
+        })?;
     scene.moves_to("ha1", |lab| {
-        change(lab.node("ha1")?, &original)
-            .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })?;
+        change(lab.node("ha1")?, &original).map_err(|error| LabError::Answer {
+            node: "ha1".into(),
+            problem: error.to_string(),
+        })?;
         Ok(())
     })?;
     assert_eq!(digest(ha1)?, before);
@@ -121,18 +144,31 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     let original = file(ha1)?;
     let began = Instant::now();
 
-    let web2 = original.find("\n[[service.backend]]\nname = \"web2\"").ok_or("no web2")?;
+    let web2 = original
+        .find("\n[[service.backend]]\nname = \"web2\"")
+        .ok_or("no web2")?;
     let alone = &original[..web2];
     let said = change(ha1, alone)?;
-    assert!(said.starts_with("reloaded: backend myweb/web2 removed (config "), "{said}");
+    assert!(
+        said.starts_with("reloaded: backend myweb/web2 removed (config "),
+        "{said}"
+    );
     assert!(backend(ha1, "web2").is_err());
-    assert!(!ha1.metrics()?.contains("backend=\"web2\""), "its series are gone with it");
+    assert!(
+        !ha1.metrics()?.contains("backend=\"web2\""),
+        "its series are gone with it"
+    );
     let [_, web2] = answers(&scene, Instant::now(), 50)?;
     assert_eq!(web2, 0);
 
     let said = change(ha1, &original)?;
-    assert!(said.starts_with("reloaded: backend myweb/web2 added (config "), "{said}");
-    scene.lab.wait_for("web2 to be up", PATIENCE, || shows(ha1, "web2", "up"))?;
+    assert!(
+        said.starts_with("reloaded: backend myweb/web2 added (config "),
+        "{said}"
+    );
+    scene
+        .lab
+        .wait_for("web2 to be up", PATIENCE, || shows(ha1, "web2", "up"))?;
     let [web1, web2] = answers(&scene, Instant::now(), 50)?;
     assert!(web1.abs_diff(web2) <= 2, "{web1} and {web2}");
 
@@ -142,7 +178,10 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     assert!(web1.abs_diff(3 * web2) <= 6, "{web1} and {web2}");
 
     // The two backends swap their addresses, so their health is checked again.
-    let (one, two) = (scene.lab.machine("web1")?.address(), scene.lab.machine("web2")?.address());
+    let (one, two) = (
+        scene.lab.machine("web1")?.address(),
+        scene.lab.machine("web2")?.address(),
+    );
     let swapped = with(&original, &format!("{one}:80"), "SWAPPED");
     let swapped = with(&swapped, &format!("{two}:80"), &format!("{one}:80"));
     let swapped = with(&swapped, "SWAPPED", &format!("{two}:80"));
@@ -150,9 +189,14 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     change(ha1, &original)?;
     answers(&scene, began, 50)?;
     let said = change(ha1, &third)?;
-    assert!(said.contains("myweb/web1: address, myweb/web2: address, myweb/web1: weight"), "{said}");
+    assert!(
+        said.contains("myweb/web1: address, myweb/web2: address, myweb/web1: weight"),
+        "{said}"
+    );
     scene.lab.wait_for("both to be up again", PATIENCE, || {
-        ["web1", "web2"].into_iter().all(|web| shows(ha1, web, "up"))
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "up"))
     })?;
     // web2 now has the address of web1.
     let [web1, web2] = answers(&scene, Instant::now(), 20)?;
@@ -172,21 +216,38 @@ fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> O
         stream.write_all(b"GET / HTTP/1.0\r\n")?;
         Ok::<_, std::io::Error>(stream)
     };
-    let streams: Vec<TcpStream> = (0..4).map(|_| space.within(open)).collect::<Result<_, _>>()?;
-    scene.lab.wait_for("web2 to have some of them", PATIENCE, || {
-        backend(ha1, "web2").is_ok_and(|backend| backend["connections_active"].as_u64() >= Some(2))
-    })?;
-    let web2 = original.find("\n[[service.backend]]\nname = \"web2\"").ok_or("no web2")?;
+    let streams: Vec<TcpStream> = (0..4)
+        .map(|_| space.within(open))
+        .collect::<Result<_, _>>()?;
+    scene
+        .lab
+        .wait_for("web2 to have some of them", PATIENCE, || {
+            backend(ha1, "web2")
+                .is_ok_and(|backend| backend["connections_active"].as_u64() >= Some(2))
+        })?;
+    let web2 = original
+        .find("\n[[service.backend]]\nname = \"web2\"")
+        .ok_or("no web2")?;
     change(ha1, &original[..web2])?;
     let mut answers = Vec::new();
     for mut stream in streams {
         stream.write_all(b"\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
-        answers.push(answer.trim().rsplit('\n').next().unwrap_or_default().to_owned());
+        answers.push(
+            answer
+                .trim()
+                .rsplit('\n')
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
+        );
     }
     assert!(answers.iter().any(|answer| answer == "web2"), "{answers:?}");
-    assert!(answers.iter().all(|answer| answer.starts_with("web")), "{answers:?}");
+    assert!(
+        answers.iter().all(|answer| answer.starts_with("web")),
+        "{answers:?}"
+    );
     Ok(())
 }
 
@@ -196,33 +257,56 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let (began, before, first_term) = (Instant::now(), digest(ha1)?, term(ha1)?);
-    fs::write(ha1.config(), with(&original, "name = \"web1\"", "nam = \"web1\""))?;
+    fs::write(
+        ha1.config(),
+        with(&original, "name = \"web1\"", "nam = \"web1\""),
+    )?;
     // Without a readable configuration the command uses the default socket.
     let socket = node_socket(&original);
-    let said = ha1.command().args(["reload", "--socket", &socket]).exit_with(&[1])?;
-    assert!(said.starts_with("error: ") && said.contains(": unknown key `nam`"), "{said}");
+    let said = ha1
+        .command()
+        .args(["reload", "--socket", &socket])
+        .exit_with(&[1])?;
+    assert!(
+        said.starts_with("error: ") && said.contains(": unknown key `nam`"),
+        "{said}"
+    );
     assert!(said.contains("\nhint: did you mean `name`?"), "{said}");
     scene.lab.wait_for("the log to have it", PATIENCE, || {
         ha1.log_text().contains("config.reload_failed error=")
     })?;
     assert_eq!(reloads(ha1, "failure")?, Some(1.0));
-    assert_eq!(ha1.metric("chinthe_config_last_reload_successful")?, Some(0.0));
+    assert_eq!(
+        ha1.metric("chinthe_config_last_reload_successful")?,
+        Some(0.0)
+    );
 
     fs::remove_file(ha1.config())?;
-    let said = ha1.command().args(["reload", "--socket", &socket]).exit_with(&[1])?;
+    let said = ha1
+        .command()
+        .args(["reload", "--socket", &socket])
+        .exit_with(&[1])?;
     assert!(said.contains("the file doesn't exist\nhint: "), "{said}");
 
     answers(&scene, began, 50)?;
     assert_eq!((digest(ha1)?, term(ha1)?), (before, first_term));
     change(ha1, &original)?;
-    assert_eq!(ha1.metric("chinthe_config_last_reload_successful")?, Some(1.0));
+    assert_eq!(
+        ha1.metric("chinthe_config_last_reload_successful")?,
+        Some(1.0)
+    );
     Ok(())
 }
 
 /// The path of the admin socket in a configuration.
 fn node_socket(config: &str) -> String {
-    let line = config.lines().find_map(|line| line.trim().strip_prefix("socket = "));
-    line.map_or_else(|| "/run/chinthe/admin.sock".into(), |line| line.trim_matches('"').to_owned())
+    let line = config
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("socket = "));
+    line.map_or_else(
+        || "/run/chinthe/admin.sock".into(),
+        |line| line.trim_matches('"').to_owned(),
+    )
 }
 
 fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
@@ -239,11 +323,16 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
     let original = file(ha1)?;
     let (began, before) = (Instant::now(), digest(ha1)?);
     // The permitted change in the same file isn't applied either.
-    fs::write(ha1.config(), with(&with(&original, "ha1 = 101", "ha1 = 90"), "ha1 =", "ha7 ="))?;
+    fs::write(
+        ha1.config(),
+        with(&with(&original, "ha1 = 101", "ha1 = 90"), "ha1 =", "ha7 ="),
+    )?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
     assert!(
-        said.starts_with("error: the name of a running node cannot change: `ha1` would become `ha7`\nhint: "),
+        said.starts_with(
+            "error: the name of a running node cannot change: `ha1` would become `ha7`\nhint: "
+        ),
         "{said}"
     );
     answers(&scene, began, 50)?;
@@ -260,17 +349,33 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     ha1.command().args(["maint", "myweb/web2"]).succeed()?;
     let is = |web: &str, admin: &str, health: &str| {
-        backend(ha1, web).is_ok_and(|backend| backend["admin"] == admin && backend["health"] == health)
+        backend(ha1, web)
+            .is_ok_and(|backend| backend["admin"] == admin && backend["health"] == health)
     };
     // Health checks start again, except for a backend in maintenance.
     change(ha1, &with(&original, "fall = 3", "fall = 4"))?;
-    assert!(is("web1", "drain", "up") && is("web2", "maint", "unknown"), "{:?}", ha1.status()?);
+    assert!(
+        is("web1", "drain", "up") && is("web2", "maint", "unknown"),
+        "{:?}",
+        ha1.status()?
+    );
     change(ha1, &original)?;
-    assert!(is("web1", "drain", "up") && is("web2", "maint", "unknown"), "{:?}", ha1.status()?);
+    assert!(
+        is("web1", "drain", "up") && is("web2", "maint", "unknown"),
+        "{:?}",
+        ha1.status()?
+    );
     let ready = ha1.command().args(["ready", "*/web2"]).output()?;
-    assert!(!ready.status.success() || !is("web2", "maint", "unknown"), "{ready:?}");
+    assert!(
+        !ready.status.success() || !is("web2", "maint", "unknown"),
+        "{ready:?}"
+    );
     ha1.command().args(["ready", "myweb/web2"]).succeed()?;
-    scene.lab.wait_for("web2 to be up by a new probe", PATIENCE, || is("web2", "ready", "up"))?;
+    scene
+        .lab
+        .wait_for("web2 to be up by a new probe", PATIENCE, || {
+            is("web2", "ready", "up")
+        })?;
     let [web1, web2] = answers(&scene, Instant::now(), 30)?;
     assert!(web1 == 0 && web2 > 0, "{web1} and {web2}");
     Ok(())
@@ -287,12 +392,24 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let up = |check: &str| ha1.metric(&format!("chinthe_check_up{{check=\"{check}\"}}"));
-    scene.lab.wait_for("the old check", PATIENCE, || up("old").is_ok_and(|up| up == Some(1.0)))?;
-    let other =
-        with(&original, "name = \"old\"\ncommand = [\"true\"]", "name = \"new\"\ncommand = [\"false\"]");
-    let other = with(&other, "track = [", "track = [{ check = \"new\", weight = -10 }, ");
+    scene.lab.wait_for("the old check", PATIENCE, || {
+        up("old").is_ok_and(|up| up == Some(1.0))
+    })?;
+    let other = with(
+        &original,
+        "name = \"old\"\ncommand = [\"true\"]",
+        "name = \"new\"\ncommand = [\"false\"]",
+    );
+    let other = with(
+        &other,
+        "track = [",
+        "track = [{ check = \"new\", weight = -10 }, ",
+    );
     let said = change(ha1, &other)?;
-    assert!(said.starts_with("reloaded: check new added, check old removed, vi_1: track (config "), "{said}");
+    assert!(
+        said.starts_with("reloaded: check new added, check old removed, vi_1: track (config "),
+        "{said}"
+    );
     assert_eq!(up("old")?, None);
     // 103 - 10 is less than 102, the priority of the other node.
     scene.await_holder("ha2", PATIENCE)?;
@@ -310,11 +427,21 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let (began, original) = (Instant::now(), file(ha1)?);
     let cluster = |node: &Node| -> Result<(Option<i32>, String), Box<dyn Error>> {
-        let output = node.command().args(["reload", "--cluster", "--config"]).arg(node.config()).output()?;
-        Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+        let output = node
+            .command()
+            .args(["reload", "--cluster", "--config"])
+            .arg(node.config())
+            .output()?;
+        Ok((
+            output.status.code(),
+            String::from_utf8([output.stdout, output.stderr].concat())?,
+        ))
     };
     // If the node itself refuses its file, the other nodes don't reload.
-    fs::write(ha2.config(), with(&original, "192.168.56.69", "192.168.56.70"))?;
+    fs::write(
+        ha2.config(),
+        with(&original, "192.168.56.69", "192.168.56.70"),
+    )?;
     assert_eq!(cluster(ha2)?.0, Some(1));
 
     let other = with(&original, "name = \"web1\"", "name = \"web1\"\nweight = 2");
@@ -323,18 +450,23 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     let (status, said) = cluster(ha1)?;
     assert_eq!(status, Some(0), "{said}");
     assert!(
-        said.starts_with("reloaded: myweb/web1: weight (config ") && said.contains("\nalso reloaded: ha2 "),
+        said.starts_with("reloaded: myweb/web1: weight (config ")
+            && said.contains("\nalso reloaded: ha2 "),
         "{said}"
     );
+    scene.lab.wait_for("ha2 to follow", PATIENCE, || {
+        reloads(ha2, "success").is_ok_and(|n| n == Some(1.0))
+    })?;
     scene
         .lab
-        .wait_for("ha2 to follow", PATIENCE, || reloads(ha2, "success").is_ok_and(|n| n == Some(1.0)))?;
-    scene.lab.wait_for("ha2 to show the same file", PATIENCE, || {
-        digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
-    })?;
-    scene.lab.wait_for("ha2 to log the origin of the reload", PATIENCE, || {
-        ha2.log_text().contains("by=\"operator on ha1\"")
-    })?;
+        .wait_for("ha2 to show the same file", PATIENCE, || {
+            digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
+        })?;
+    scene
+        .lab
+        .wait_for("ha2 to log the origin of the reload", PATIENCE, || {
+            ha2.log_text().contains("by=\"operator on ha1\"")
+        })?;
 
     // The same from the other node. The requesting node doesn't reload a second time.
     fs::write(ha1.config(), &original)?;
@@ -344,7 +476,10 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
         digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
     })?;
     answers(&scene, began, 50)?;
-    assert_eq!((reloads(ha1, "success")?, reloads(ha2, "success")?), (Some(2.0), Some(2.0)));
+    assert_eq!(
+        (reloads(ha1, "success")?, reloads(ha2, "success")?),
+        (Some(2.0), Some(2.0))
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -362,7 +497,12 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
-        Ok(answer.trim().rsplit('\n').next().unwrap_or_default().to_owned())
+        Ok(answer
+            .trim()
+            .rsplit('\n')
+            .next()
+            .unwrap_or_default()
+            .to_owned())
     };
     host::open(ha1, &["tcp dport 8080".into()])?;
     assert!(ask(8080).is_err());
@@ -374,43 +514,89 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     );
     let both = with(&original, "[[service]]", &format!("{second}[[service]]"));
     let said = change(ha1, &both)?;
-    assert!(said.starts_with("reloaded: service second added (config "), "{said}");
-    scene.lab.wait_for("the second service", PATIENCE, || ask(8080).is_ok_and(|who| who == "web1"))?;
-    let counted =
-        |service: &str| ha1.metric(&format!("chinthe_service_connections_total{{service=\"{service}\"}}"));
+    assert!(
+        said.starts_with("reloaded: service second added (config "),
+        "{said}"
+    );
+    scene.lab.wait_for("the second service", PATIENCE, || {
+        ask(8080).is_ok_and(|who| who == "web1")
+    })?;
+    let counted = |service: &str| {
+        ha1.metric(&format!(
+            "chinthe_service_connections_total{{service=\"{service}\"}}"
+        ))
+    };
     assert!(counted("second")? >= Some(1.0) && counted("myweb")? >= Some(1.0));
-    assert!(!ha1.log_text().contains("node.not_ready"), "{}", ha1.log_text());
+    assert!(
+        !ha1.log_text().contains("node.not_ready"),
+        "{}",
+        ha1.log_text()
+    );
 
     let elsewhere = with(&both, "0.0.0.0:8080", "0.0.0.0:8081");
     let said = change(ha1, &elsewhere)?;
-    assert!(said.starts_with("reloaded: second: listen (config "), "{said}");
-    scene.lab.wait_for("the new port", PATIENCE, || ask(8081).is_ok_and(|who| who == "web1"))?;
-    scene.lab.wait_for("the old port to be closed", PATIENCE, || ask(8080).is_err())?;
+    assert!(
+        said.starts_with("reloaded: second: listen (config "),
+        "{said}"
+    );
+    scene.lab.wait_for("the new port", PATIENCE, || {
+        ask(8081).is_ok_and(|who| who == "web1")
+    })?;
+    scene
+        .lab
+        .wait_for("the old port to be closed", PATIENCE, || ask(8080).is_err())?;
 
-    let disabled = with(&elsewhere, "name = \"second\"", "name = \"second\"\nenabled = false");
+    let disabled = with(
+        &elsewhere,
+        "name = \"second\"",
+        "name = \"second\"\nenabled = false",
+    );
     let said = change(ha1, &disabled)?;
-    assert!(said.starts_with("reloaded: second: enabled (config "), "{said}");
-    scene.lab.wait_for("the disabled service to be closed", PATIENCE, || ask(8081).is_err())?;
+    assert!(
+        said.starts_with("reloaded: second: enabled (config "),
+        "{said}"
+    );
+    scene
+        .lab
+        .wait_for("the disabled service to be closed", PATIENCE, || {
+            ask(8081).is_err()
+        })?;
     let services = &ha1.status()?["services"];
-    assert!(services[0].get("enabled").is_none() && services[1]["name"] == "second", "{services}");
+    assert!(
+        services[0].get("enabled").is_none() && services[1]["name"] == "second",
+        "{services}"
+    );
     assert_eq!(services[1]["enabled"], false);
     assert_eq!(counted("second")?, None);
     change(ha1, &elsewhere)?;
-    scene.lab.wait_for("the enabled service", PATIENCE, || ask(8081).is_ok_and(|who| who == "web1"))?;
+    scene.lab.wait_for("the enabled service", PATIENCE, || {
+        ask(8081).is_ok_and(|who| who == "web1")
+    })?;
 
     // If another program uses the port, the reload is refused and no listener changes.
-    let theirs =
-        scene.lab.machine("ha1")?.namespace().within(|| std::net::TcpListener::bind(("0.0.0.0", 8082)))?;
+    let theirs = scene
+        .lab
+        .machine("ha1")?
+        .namespace()
+        .within(|| std::net::TcpListener::bind(("0.0.0.0", 8082)))?;
     fs::write(ha1.config(), with(&both, "0.0.0.0:8080", "0.0.0.0:8082"))?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
-    assert!(said.starts_with("error: 0.0.0.0:8082 is in use\nhint: "), "{said}");
+    assert!(
+        said.starts_with("error: 0.0.0.0:8082 is in use\nhint: "),
+        "{said}"
+    );
     drop(theirs);
     assert_eq!(ask(8081)?, "web1");
 
     let said = change(ha1, &original)?;
-    assert!(said.starts_with("reloaded: service second removed (config "), "{said}");
-    scene.lab.wait_for("its port to be closed", PATIENCE, || ask(8081).is_err())?;
+    assert!(
+        said.starts_with("reloaded: service second removed (config "),
+        "{said}"
+    );
+    scene
+        .lab
+        .wait_for("its port to be closed", PATIENCE, || ask(8081).is_err())?;
     assert_eq!(counted("second")?, None);
     let [web1, web2] = answers(&scene, began, 100)?;
     assert!(web1 > 0 && web2 > 0);

@@ -20,21 +20,32 @@ pub(super) const TESTS: &[Test] = &[
 const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 70));
 const THIRD: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 71));
 
-/// Adds a VIP that ha1 holds. It is the first one in the file, so that the other VIP gets another position.
+/// Adds a VIP that ha1 holds. It is the first one in the file, so that the other VIP gets another
+/// position.
 pub(crate) fn with_second_vip(config: &str) -> String {
-    let vip =
-        format!("name = 'vi_2'\naddresses = ['{SECOND}']\ninterface = 'eth1'\npriority = {{ ha1 = 200 }}");
+    let vip = format!(
+        "name = 'vi_2'\naddresses = ['{SECOND}']\ninterface = 'eth1'\npriority = {{ ha1 = 200 }}"
+    );
     with(config, "[[vip]]\n", &format!("[[vip]]\n{vip}\n[[vip]]\n"))
 }
 
-/// Memory and descriptors of the daemon. The number of its pipes depends on the load, so they don't count.
+/// Memory and descriptors of the daemon. The number of its pipes depends on the load, so they don't
+/// count.
 fn resources(node: &Node) -> [f64; 2] {
-    let memory =
-        node.metric("process_resident_memory_bytes").ok().flatten().expect("the node has the metric");
-    let open =
-        fs::read_dir(format!("/proc/{}/fd", node.daemon().expect("it runs"))).expect("its descriptors");
+    let memory = node
+        .metric("process_resident_memory_bytes")
+        .ok()
+        .flatten()
+        .expect("the node has the metric");
+    let open = fs::read_dir(format!("/proc/{}/fd", node.daemon().expect("it runs")))
+        .expect("its descriptors");
     let targets = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-    [memory, targets.filter(|target| !target.to_string_lossy().starts_with("pipe:")).count() as f64]
+    [
+        memory,
+        targets
+            .filter(|target| !target.to_string_lossy().starts_with("pipe:"))
+            .count() as f64,
+    ]
 }
 
 fn vips_and_services_come_and_go_without_a_loss(sandbox: Sandbox) -> Outcome {
@@ -54,37 +65,54 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let larger = with_second_vip(&original) + service;
     if reloads >= 100 {
         // The list of the latest 1000 events grows until it is full.
-        scene.lab.wait_for("a full list of events", PATIENCE * 9, || {
-            (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
-            scene::sum(ha1, "chinthe_config_reloads_total", &[]).is_ok_and(|count| count >= 1000.0)
-        })?;
-        scene.lab.wait_for("the last of these reloads", PATIENCE, || change(ha1, &original).is_ok())?;
+        scene
+            .lab
+            .wait_for("a full list of events", PATIENCE * 9, || {
+                (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
+                scene::sum(ha1, "chinthe_config_reloads_total", &[])
+                    .is_ok_and(|count| count >= 1000.0)
+            })?;
+        scene
+            .lab
+            .wait_for("the last of these reloads", PATIENCE, || {
+                change(ha1, &original).is_ok()
+            })?;
     }
     let sessions = scene.lab.sessions(20)?;
     let (began, first_term, mut before) = (Instant::now(), term(ha1)?, [0.0; 2]);
     for round in 0..reloads / 2 {
         assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
         change(ha2, &larger)?;
-        scene.lab.wait_for("ha1 to hold the new VIP", PATIENCE, || has_address(ha1.machine(), SECOND))?;
+        scene
+            .lab
+            .wait_for("ha1 to hold the new VIP", PATIENCE, || {
+                has_address(ha1.machine(), SECOND)
+            })?;
         let client = scene.lab.client(scene::requests_to((SECOND, 81)))?;
-        scene.lab.wait_for("an answer through it", PATIENCE, || client.first_answer().is_some())?;
+        scene.lab.wait_for("an answer through it", PATIENCE, || {
+            client.first_answer().is_some()
+        })?;
         drop(client);
         change(ha2, &original)?;
         change(ha1, &original)?;
         // Its lease would last longer.
-        scene.lab.wait_for("its address to go", Duration::from_millis(1400), || {
-            !has_address(ha1.machine(), SECOND)
-        })?;
+        scene
+            .lab
+            .wait_for("its address to go", Duration::from_millis(1400), || {
+                !has_address(ha1.machine(), SECOND)
+            })?;
         if round == 2 {
             before = resources(ha1);
         }
     }
     let (mut after, answered) = (before, answers(&scene, began, 50)?);
     // Requests in flight have descriptors, too.
-    scene.lab.wait_for("no more descriptors than before", PATIENCE, || {
-        after = resources(ha1);
-        after[1] <= before[1] + 2.0
-    })?;
+    scene
+        .lab
+        .wait_for("no more descriptors than before", PATIENCE, || {
+            after = resources(ha1);
+            after[1] <= before[1] + 2.0
+        })?;
     eprintln!(
         "{reloads} reloads in {:?}, answers {answered:?}; memory and descriptors {before:?}, then {after:?}",
         began.elapsed()
@@ -103,27 +131,42 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     let (began, config) = (Instant::now(), with_second_vip(&file(ha1)?));
     let has = |address| has_address(ha1.machine(), address);
     change(ha1, &config)?;
-    scene.lab.wait_for("the first address", PATIENCE, || has(SECOND))?;
-    let config =
-        with(&config, &format!("'{SECOND}']"), &format!("'{THIRD}']\nadvertisement_interval = '90ms'"));
+    scene
+        .lab
+        .wait_for("the first address", PATIENCE, || has(SECOND))?;
+    let config = with(
+        &config,
+        &format!("'{SECOND}']"),
+        &format!("'{THIRD}']\nadvertisement_interval = '90ms'"),
+    );
     change(ha1, &config)?;
-    scene.lab.wait_for("the other address", PATIENCE, || has(THIRD))?;
+    scene
+        .lab
+        .wait_for("the other address", PATIENCE, || has(THIRD))?;
     assert!(!has(SECOND));
 
     let config = with(&config, "'eth1'", "'eth2'");
     fs::write(ha1.config(), &config)?;
     let (status, output) = reload(ha1)?;
     assert!(
-        status == Some(1) && output.starts_with("error: this machine has no interface `eth2`\nhint: "),
+        status == Some(1)
+            && output.starts_with("error: this machine has no interface `eth2`\nhint: "),
         "{output}"
     );
-    ha1.machine().add_second_network("eth2", Ipv4Addr::new(10, 9, 0, 21))?;
+    ha1.machine()
+        .add_second_network("eth2", Ipv4Addr::new(10, 9, 0, 21))?;
     change(ha1, &config)?;
     let is_on = |interface: &str| {
-        let output = ha1.machine().command("ip").args(["address", "show", "dev", interface]).succeed();
+        let output = ha1
+            .machine()
+            .command("ip")
+            .args(["address", "show", "dev", interface])
+            .succeed();
         output.expect("ip works").contains(&THIRD.to_string())
     };
-    scene.lab.wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
+    scene
+        .lab
+        .wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
     assert!(!is_on("eth1"));
     answers(&scene, began, 50)?;
     Ok(())

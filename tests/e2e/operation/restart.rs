@@ -33,14 +33,19 @@ fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
     let node = scene.node(node)?;
     node.wait_exit(PATIENCE)?;
     // The log ends when both processes have closed it.
-    scene.lab.wait_for("daemon and guard to end", PATIENCE, || node.log_text().ends_with("--- ended\n"))
+    scene.lab.wait_for("daemon and guard to end", PATIENCE, || {
+        node.log_text().ends_with("--- ended\n")
+    })
 }
 
 /// Its growth would stall all threads of the daemon during a burst of clients.
 fn the_descriptor_table_is_large_from_the_start(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", scene.node("ha1")?.daemon()?))?;
-    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")).ok_or("no FDSize")?;
+    let size = status
+        .lines()
+        .find_map(|line| line.strip_prefix("FDSize:"))
+        .ok_or("no FDSize")?;
     assert!(size.trim().parse::<u32>()? >= 1024, "{size}");
     Ok(())
 }
@@ -74,9 +79,11 @@ fn a_start_removes_the_address_of_a_killed_daemon(sandbox: Sandbox) -> Outcome {
     let killed = Instant::now();
     assert!(has_vip(ha1.machine()), "a killed guard leaves its address");
     ha1.start()?;
-    scene
-        .lab
-        .wait_for("the new guard to remove it, or its lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene.lab.wait_for(
+        "the new guard to remove it, or its lease to end",
+        PATIENCE,
+        || !has_vip(ha1.machine()),
+    )?;
     // On a very busy machine, the lease may already have expired.
     eprintln!("the address was gone after {:?}", killed.elapsed());
     scene.await_home()?;
@@ -93,11 +100,16 @@ fn after_a_kill_of_daemon_and_guard_the_address_expires(sandbox: Sandbox) -> Out
     ha1.kill9_both()?;
     let killed = Instant::now();
     assert!(has_vip(ha1.machine()));
-    scene.lab.wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene
+        .lab
+        .wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
     let lasted = killed.elapsed();
     eprintln!("the lease ended after {lasted:?}");
     assert!(lasted < scene::LEASE, "{lasted:?}");
-    let last = scene.arp_monitor.last_answer("ha1").ok_or("it never answered")?;
+    let last = scene
+        .arp_monitor
+        .last_answer("ha1")
+        .ok_or("it never answered")?;
     assert!(last.saturating_duration_since(killed) < scene::LEASE);
     Ok(())
 }
@@ -109,9 +121,11 @@ fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
     assert!(!has_vip(ha1.machine()), "its guard lets go");
     // The VIP stays where it is for the 20 seconds.
     let until = Instant::now() + Duration::from_secs(20);
-    scene.lab.wait_for("twenty seconds to pass, or the VIP to move", PATIENCE + PATIENCE, || {
-        Instant::now() >= until || scene.arp_monitor.holder().as_deref() == Some("ha1")
-    })?;
+    scene.lab.wait_for(
+        "twenty seconds to pass, or the VIP to move",
+        PATIENCE + PATIENCE,
+        || Instant::now() >= until || scene.arp_monitor.holder().as_deref() == Some("ha1"),
+    )?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -124,15 +138,30 @@ fn a_late_daemon_keeps_the_vip_and_the_status_has_a_note(sandbox: Sandbox) -> Ou
     let (term, began) = (ha1.status()?["vips"][0]["term"].clone(), Instant::now());
     ha1.stop_both()?;
     let late = Duration::from_millis(900);
-    scene.lab.wait_for("its kernel to answer for 0.9 s", PATIENCE, || {
-        scene.arp_monitor.last_answer("ha1").is_some_and(|at| at > began + late)
-    })?;
+    scene
+        .lab
+        .wait_for("its kernel to answer for 0.9 s", PATIENCE, || {
+            scene
+                .arp_monitor
+                .last_answer("ha1")
+                .is_some_and(|at| at > began + late)
+        })?;
     ha1.cont()?;
     scene.lab.wait_for("the note", PATIENCE, || {
-        ha1.command().arg("status").succeed().is_ok_and(|text| text.contains("`hang_timeout`"))
+        ha1.command()
+            .arg("status")
+            .succeed()
+            .is_ok_and(|text| text.contains("`hang_timeout`"))
     })?;
     assert_eq!(ha1.status()?["vips"][0]["term"], term);
-    assert_eq!(scene.arp_monitor.answerers(began).into_iter().collect::<Vec<_>>(), ["ha1"]);
+    assert_eq!(
+        scene
+            .arp_monitor
+            .answerers(began)
+            .into_iter()
+            .collect::<Vec<_>>(),
+        ["ha1"]
+    );
     Ok(())
 }
 
@@ -140,7 +169,9 @@ fn a_frozen_node_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     scene.moves_within(scene::HANG, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    scene.lab.wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene
+        .lab
+        .wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -151,23 +182,36 @@ fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
     // Without the usual client, so that there are no open connections.
     let lab = scene::post(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(scene::VIP)?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
     for node in lab.nodes() {
         let asked = Instant::now();
         node.terminate()?;
         assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
-        assert!(asked.elapsed() < STOP, "{} took {:?}", node.name(), asked.elapsed());
+        assert!(
+            asked.elapsed() < STOP,
+            "{} took {:?}",
+            node.name(),
+            asked.elapsed()
+        );
         assert!(!has_vip(node.machine()));
     }
     Ok(())
 }
 
-fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(sandbox: Sandbox) -> Outcome {
+fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
+    sandbox: Sandbox,
+) -> Outcome {
     // By default the node waits for its open connections.
     let config = scene::POST.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
-    let _idle = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((scene::VIP, 80)))?;
+    let _idle = scene
+        .lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((scene::VIP, 80)))?;
     let asked = Instant::now();
     ha1.terminate()?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
@@ -180,21 +224,35 @@ fn a_second_sigterm_ends_it_at_once(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     // An open connection keeps a stopping daemon until the end of its drain time.
     let door = (ha1.machine().address(), 80);
-    let _idle = scene.lab.machine("client")?.namespace().within(move || TcpStream::connect(door))?;
+    let _idle = scene
+        .lab
+        .machine("client")?
+        .namespace()
+        .within(move || TcpStream::connect(door))?;
     let open = "chinthe_service_connections_active{service=\"myweb\"}";
-    scene.lab.wait_for("the connection to be counted", PATIENCE, || {
-        ha1.metric(open).is_ok_and(|value| value.is_some_and(|value| value >= 1.0))
-    })?;
-    let daemon = ha1.daemon()?;
-    ha1.terminate()?;
     scene
         .lab
-        .wait_for("the VIP to move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
-    assert!(test_kill_process(daemon).is_ok() && ha1.daemon().is_ok(), "it drains");
+        .wait_for("the connection to be counted", PATIENCE, || {
+            ha1.metric(open)
+                .is_ok_and(|value| value.is_some_and(|value| value >= 1.0))
+        })?;
+    let daemon = ha1.daemon()?;
+    ha1.terminate()?;
+    scene.lab.wait_for("the VIP to move", PATIENCE, || {
+        scene.arp_monitor.holder().as_deref() == Some("ha2")
+    })?;
+    assert!(
+        test_kill_process(daemon).is_ok() && ha1.daemon().is_ok(),
+        "it drains"
+    );
     let asked = Instant::now();
     kill_process(ha1.launcher()?, Signal::TERM)?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
-    assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+    assert!(
+        asked.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        asked.elapsed()
+    );
     assert!(!has_vip(ha1.machine()));
     scene.assert_one_answerer();
     Ok(())
@@ -224,10 +282,16 @@ fn a_node_that_has_just_started_succeeds_a_holder_that_dies(sandbox: Sandbox) ->
             node.start()?;
         }
         let answers = || scene.arp_monitor.holder().as_deref() == Some("ha1");
-        scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, answers)?;
+        scene
+            .lab
+            .wait_for("ha1 to hold the VIP", PATIENCE, answers)?;
         // Otherwise the time before both daemons started would count, too.
         let since = Instant::now();
-        scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
+        scene
+            .lab
+            .wait_for("the client to be served", PATIENCE, || {
+                scene.client.answered_since(since)
+            })?;
         // ha2 may still be waiting for the state of ha1, which no longer exists.
         scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
         await_end(&scene, "ha1")?;

@@ -39,28 +39,43 @@ fn start(sandbox: Sandbox) -> Result<Lab, chinthe_lab::LabError> {
     scene::post(sandbox).nodes(1).without_daemons().start()
 }
 
-/// Runs `chinthe run` on ha1. It must end with `status` and an error with a hint that contains all `words`, and must not change the
-/// machine.
-fn assert_refused(lab: &Lab, status: i32, words: &[&str], arrange: impl FnOnce(&mut Command)) -> Outcome {
+/// Runs `chinthe run` on ha1. It must end with `status` and an error with a hint that contains all
+/// `words`, and must not change the machine.
+fn assert_refused(
+    lab: &Lab,
+    status: i32,
+    words: &[&str],
+    arrange: impl FnOnce(&mut Command),
+) -> Outcome {
     let ha1 = lab.node("ha1")?;
     let ends = ended(lab)?;
     ha1.start_with(|command| {
-        command.args(["run", "--node", "ha1", "--config"]).arg(ha1.config());
+        command
+            .args(["run", "--node", "ha1", "--config"])
+            .arg(ha1.config());
         arrange(command);
     })?;
     let exit = ha1.wait_exit(PATIENCE)?;
     // The log ends when both daemon and guard have ended.
-    lab.wait_for("all its processes to end", PATIENCE, || ended(lab).is_ok_and(|now| now > ends))?;
+    lab.wait_for("all its processes to end", PATIENCE, || {
+        ended(lab).is_ok_and(|now| now > ends)
+    })?;
     let text = ha1.log_text();
     let said = text.rsplit("--- started\n").next().unwrap_or_default();
     assert_eq!(exit.code(), Some(status), "{said}");
-    assert!(said.contains("error: ") && said.contains("hint: "), "{said}");
+    assert!(
+        said.contains("error: ") && said.contains("hint: "),
+        "{said}"
+    );
     for word in words {
         assert!(said.contains(word), "{word:?} is missing in:\n{said}");
     }
     assert!(!said.contains("panicked"), "{said}");
     assert!(!has_vip(ha1.machine()), "{said}");
-    assert!(!ha1.machine().run_folder().join("admin.sock").exists(), "{said}");
+    assert!(
+        !ha1.machine().run_folder().join("admin.sock").exists(),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -71,7 +86,10 @@ fn ended(lab: &Lab) -> Result<usize, chinthe_lab::LabError> {
 /// Changes the configuration of ha1.
 fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
     assert!(POST.contains(from), "{from}");
-    Ok(fs::write(lab.node("ha1")?.config(), POST.replace(from, to))?)
+    Ok(fs::write(
+        lab.node("ha1")?.config(),
+        POST.replace(from, to),
+    )?)
 }
 
 fn a_file_that_is_not_there(sandbox: Sandbox) -> Outcome {
@@ -83,7 +101,12 @@ fn a_file_that_is_not_there(sandbox: Sandbox) -> Outcome {
 fn an_unknown_key(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     rewrite(&lab, "interface = \"eth1\"", "interfaces = \"eth1\"")?;
-    assert_refused(&lab, FILE, &["`interfaces`", "did you mean", "`interface`", ":15:"], |_| {})
+    assert_refused(
+        &lab,
+        FILE,
+        &["`interfaces`", "did you mean", "`interface`", ":15:"],
+        |_| {},
+    )
 }
 
 fn a_duplicate_name(sandbox: Sandbox) -> Outcome {
@@ -94,10 +117,19 @@ fn a_duplicate_name(sandbox: Sandbox) -> Outcome {
 
 fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    let folder = lab.node("ha1")?.config().parent().map(Path::to_owned).ok_or("it is in a folder")?;
+    let folder = lab
+        .node("ha1")?
+        .config()
+        .parent()
+        .map(Path::to_owned)
+        .ok_or("it is in a folder")?;
     let secret = |name: &str, mode: u32, text: &str| -> io::Result<PathBuf> {
         let path = folder.join(name);
-        let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(mode).open(&path)?;
+        let mut file = fs::OpenOptions::new()
+            .create_new(true)
+            .write(true)
+            .mode(mode)
+            .open(&path)?;
         io::Write::write_all(&mut file, text.as_bytes())?;
         Ok(path)
     };
@@ -108,7 +140,10 @@ fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -
         (folder.join("nowhere"), &["nowhere", "can't read"][..]),
         (directory, &["directory", "can't read"]),
         (secret("open", 0o640, long)?, &["open", "640", "chmod 600"]),
-        (secret("short", 0o600, "\n  0123456789abcdef0123456789abcde \n\n")?, &["short", "31 bytes", "32"]),
+        (
+            secret("short", 0o600, "\n  0123456789abcdef0123456789abcde \n\n")?,
+            &["short", "31 bytes", "32"],
+        ),
     ] {
         assert_refused(&lab, HOST, words, |command| {
             command.env("CHINTHE_SECRET_FILE", &path);
@@ -121,24 +156,50 @@ fn a_missing_interface(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     rewrite(&lab, "interface = \"eth1\"", "interface = \"eth7\"")?;
     assert_refused(&lab, HOST, &["`eth7`", "ip link"], |_| {})?;
-    rewrite(&lab, "interface = \"eth1\"", "interface = { ha2 = \"eth1\" }")?;
-    assert_refused(&lab, HOST, &["`vi_1` has no interface on node `ha1`"], |_| {})
+    rewrite(
+        &lab,
+        "interface = \"eth1\"",
+        "interface = { ha2 = \"eth1\" }",
+    )?;
+    assert_refused(
+        &lab,
+        HOST,
+        &["`vi_1` has no interface on node `ha1`"],
+        |_| {},
+    )
 }
 
 fn an_address_of_another_machine(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     rewrite(&lab, "ha1 = \"192.168.56.21\"", "ha1 = \"192.168.56.99\"")?;
-    assert_refused(&lab, HOST, &["192.168.56.99 is not an address of this machine", "--node"], |_| {})
+    assert_refused(
+        &lab,
+        HOST,
+        &["192.168.56.99 is not an address of this machine", "--node"],
+        |_| {},
+    )
 }
 
 fn an_address_that_has_not_arrived_yet(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     ha1.machine().remove_address(ha1.machine().address())?;
-    assert_refused(&lab, HOST, &["192.168.56.21 is not an address of this machine", "DHCP"], |_| {})?;
+    assert_refused(
+        &lab,
+        HOST,
+        &["192.168.56.21 is not an address of this machine", "DHCP"],
+        |_| {},
+    )?;
     // Without `--node` the name and the address of the node follow from its addresses.
-    let text = ha1.command().args(["run", "--config"]).arg(ha1.config()).exit_with(&[HOST])?;
-    assert!(text.contains("no address from which it reaches the other nodes") && text.contains("hint: "));
+    let text = ha1
+        .command()
+        .args(["run", "--config"])
+        .arg(ha1.config())
+        .exit_with(&[HOST])?;
+    assert!(
+        text.contains("no address from which it reaches the other nodes")
+            && text.contains("hint: ")
+    );
     ha1.machine().add_address(ha1.machine().address(), 24)?;
     ha1.start()?;
     lab.wait_for("the VIP", PATIENCE, || has_vip(ha1.machine()))?;
@@ -149,7 +210,8 @@ fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     let (machine, address) = (ha1.machine(), ha1.machine().address());
-    // The VIP is the first address of its subnet, and the kernel prefers it as the source of packets.
+    // The VIP is the first address of its subnet, and the kernel prefers it as the source of
+    // packets.
     machine.remove_address(address)?;
     machine.add_address(scene::VIP, 24)?;
     machine.add_address(address, 24)?;
@@ -160,22 +222,37 @@ fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -
         "node.started node=\"ha1\" version=\"{}\" cluster=\"myweb\" address=\"{address}\"",
         env!("CARGO_PKG_VERSION")
     );
-    lab.wait_for("ha1 to start with its own address", PATIENCE, || ha1.log_text().contains(&started))?;
+    lab.wait_for("ha1 to start with its own address", PATIENCE, || {
+        ha1.log_text().contains(&started)
+    })?;
     Ok(())
 }
 
 fn a_port_in_use(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let machine = lab.machine("ha1")?;
-    let tcp = |port| machine.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
-    let udp = |port| machine.namespace().within(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)));
+    let tcp = |port| {
+        machine
+            .namespace()
+            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
+    };
+    let udp = |port| {
+        machine
+            .namespace()
+            .within(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))
+    };
     {
         let _taken = tcp(80)?;
         assert_refused(&lab, HOST, &["0.0.0.0:80 is in use", "ss -ltnp"], |_| {})?;
     }
     {
         let _taken = tcp(7781)?;
-        assert_refused(&lab, HOST, &["port 7781 of 127.0.0.1 is in use", "admin.listen"], |_| {})?;
+        assert_refused(
+            &lab,
+            HOST,
+            &["port 7781 of 127.0.0.1 is in use", "admin.listen"],
+            |_| {},
+        )?;
     }
     for port in [7780, 7781] {
         let _taken = udp(port)?;
@@ -193,7 +270,8 @@ fn no_permission_to_change_the_network(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     for lost in [CapabilitySet::NET_ADMIN, CapabilitySet::NET_RAW] {
         assert_refused(&lab, HOST, &["not permitted", "CAP_NET_ADMIN"], |command| {
-            // SAFETY: between fork and exec there is one prctl(2) call, and nothing is allocated or locked.
+            // SAFETY: between fork and exec there is one prctl(2) call, and nothing is allocated or
+            // locked.
             unsafe { command.pre_exec(move || Ok(remove_capability_from_bounding_set(lost)?)) };
         })?;
     }
@@ -205,8 +283,11 @@ fn a_second_daemon_on_one_machine(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
-    let said =
-        ha1.command().args(["run", "--node", "ha1", "--config"]).arg(ha1.config()).exit_with(&[HOST])?;
+    let said = ha1
+        .command()
+        .args(["run", "--node", "ha1", "--config"])
+        .arg(ha1.config())
+        .exit_with(&[HOST])?;
     assert!(said.contains("in use") && said.contains("hint: "), "{said}");
     assert!(has_vip(ha1.machine()), "the first one's address stays");
     assert_eq!(ha1.get("/active?vip=vi_1")?, "active\n", "and its socket");

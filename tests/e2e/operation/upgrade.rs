@@ -24,7 +24,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(twenty_upgrades_in_a_row_lose_nothing_under_load).heavy(),
     test_fn!(a_reload_that_opens_hundreds_of_ports_moves_no_vip).heavy(),
     test_fn!(the_grants_of_a_majority_stay_valid),
-    test_fn!(connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart).rewrites_packets(),
+    test_fn!(connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart)
+        .rewrites_packets(),
     test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health),
     test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes),
     test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout).rewrites_packets(),
@@ -37,10 +38,23 @@ pub(super) const TESTS: &[Test] = &[
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
 fn run(node: &Node, words: &[&str]) -> Result<String, String> {
-    let output = node.machine().command(CHINTHE).args(words).output().expect("the program starts");
+    let output = node
+        .machine()
+        .command(CHINTHE)
+        .args(words)
+        .output()
+        .expect("the program starts");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(matches!(output.status.code(), Some(0 | 1 | 3)), "{words:?}: {}\n{text}", output.status);
-    if output.status.success() { Ok(text) } else { Err(text) }
+    assert!(
+        matches!(output.status.code(), Some(0 | 1 | 3)),
+        "{words:?}: {}\n{text}",
+        output.status
+    );
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
 }
 
 /// Returns the old daemon.
@@ -64,7 +78,11 @@ fn assert_all_survive(sessions: Sessions) {
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
 fn assert_untouched(scene: &Scene, began: Instant, first_term: u64) -> Outcome {
     answers(scene, Instant::now(), 40)?;
-    eprintln!("answers {:?}, longest gap {:?}", answers(scene, began, 40)?, scene.client.gap(began));
+    eprintln!(
+        "answers {:?}, longest gap {:?}",
+        answers(scene, began, 40)?,
+        scene.client.gap(began)
+    );
     scene.await_home()?;
     assert_eq!(term(scene.node("ha1")?)?, first_term);
     scene.assert_one_answerer();
@@ -77,7 +95,12 @@ fn start(
     config: ConfigSource,
 ) -> Result<(Scene, Instant, u64), Box<dyn Error>> {
     install(CHINTHE)?;
-    let scene = Scene::of(scene::post(sandbox).program(INSTALLED).nodes(nodes).config(config))?;
+    let scene = Scene::of(
+        scene::post(sandbox)
+            .program(INSTALLED)
+            .nodes(nodes)
+            .config(config),
+    )?;
     ready(&scene)?;
     let term = term(scene.node("ha1")?)?;
     Ok((scene, Instant::now(), term))
@@ -104,15 +127,23 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
     let open = || scene::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
     scene
         .lab
-        .wait_for("the old connections to be counted", PATIENCE, || open() >= 5.0 * sessions.len() as f64)?;
+        .wait_for("the old connections to be counted", PATIENCE, || {
+            open() >= 5.0 * sessions.len() as f64
+        })?;
     assert_untouched(&scene, began, term)?;
     std::thread::scope(|scope| {
         for sessions in sessions {
             scope.spawn(|| assert_all_survive(sessions));
         }
     });
-    scene.lab.wait_for("the old daemons to end", PATIENCE, || old.iter().copied().all(has_ended))?;
-    scene.lab.wait_for("a status without problems", PATIENCE, || run(ha1, &["status"]).is_ok())?;
+    scene.lab.wait_for("the old daemons to end", PATIENCE, || {
+        old.iter().copied().all(has_ended)
+    })?;
+    scene
+        .lab
+        .wait_for("a status without problems", PATIENCE, || {
+            run(ha1, &["status"]).is_ok()
+        })?;
     scene.moves_to("ha2", |_| ha1.kill9_daemon())?;
     Ok(())
 }
@@ -120,15 +151,28 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
 fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
     let ha1 = scene.node("ha1")?;
-    change(ha1, &with(&file(ha1)?, "\"0.0.0.0:80\"", "'0.0.0.0:80', '0.0.0.0:20000-20799'"))?;
+    change(
+        ha1,
+        &with(
+            &file(ha1)?,
+            "\"0.0.0.0:80\"",
+            "'0.0.0.0:80', '0.0.0.0:20000-20799'",
+        ),
+    )?;
     upgrade(ha1)?;
-    ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:20799"))?;
+    ha1.machine()
+        .namespace()
+        .within(|| TcpStream::connect("192.168.56.21:20799"))?;
     assert_untouched(&scene, began, term)
 }
 
 fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
-    let config = with(POST, "[cluster]\n", "[cluster]\nquorum = 'majority'\nexpected_nodes = 3\n");
+    let config = with(
+        POST,
+        "[cluster]\n",
+        "[cluster]\nquorum = 'majority'\nexpected_nodes = 3\n",
+    );
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
     for node in scene.lab.nodes() {
         upgrade(node)?;
@@ -138,7 +182,9 @@ fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     assert_untouched(&scene, began, term)
 }
 
-fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(sandbox: Sandbox) -> Outcome {
+fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
+    sandbox: Sandbox,
+) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Kernel)?;
     let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(20)?);
     for node in scene.lab.nodes() {
@@ -157,7 +203,11 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(sandb
 }
 
 fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: Sandbox) -> Outcome {
-    let config = with(POST, "interval = \"2s\", fall = 3", "interval = \"2s\", fall = 100");
+    let config = with(
+        POST,
+        "interval = \"2s\", fall = 3",
+        "interval = \"2s\", fall = 100",
+    );
     let udp = "[[service]]\nname = 'dns'\nprotocol = 'udp'\nlisten = ['*:53']\ncheck = { type = 'none' }\n\
                [[service.backend]]\nname = 'local'\naddress = '127.0.0.1:5353'\n";
     let (scene, _, term) = start(sandbox, 1, ConfigSource::Text(config + udp))?;
@@ -174,21 +224,48 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
             "{original}[proxy]\nworkers = 5\n[metrics]\nhaproxy_compat = true\n[admin]\nlisten = '0.0.0.0:7781'\n"
         ),
     )?;
-    assert!(output.starts_with("reloaded: admin.listen, proxy.workers, "), "{output}");
+    assert!(
+        output.starts_with("reloaded: admin.listen, proxy.workers, "),
+        "{output}"
+    );
     assert_eq!(ha1.metric("haproxy_process_nbthread")?, Some(5.0));
-    let reaches_admin =
-        || ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:7781")).is_ok();
+    let reaches_admin = || {
+        ha1.machine()
+            .namespace()
+            .within(|| TcpStream::connect("192.168.56.21:7781"))
+            .is_ok()
+    };
     assert!(reaches_admin());
     answers(&scene, Instant::now(), 50)?;
 
-    let other =
-        with(&with(&original, "56.21", "56.31"), "[cluster]\nname = \"myweb\"", "[cluster]\nname = 'other'");
-    change(ha1, &format!("{other}[proxy]\nworkers = 1\nbacklog = 500\n"))?;
+    let other = with(
+        &with(&original, "56.21", "56.31"),
+        "[cluster]\nname = \"myweb\"",
+        "[cluster]\nname = 'other'",
+    );
+    change(
+        ha1,
+        &format!("{other}[proxy]\nworkers = 1\nbacklog = 500\n"),
+    )?;
     let (status, web2) = (ha1.status()?, || backend(ha1, "web2"));
-    assert!(status["cluster"] == "other" && status["members"][0]["address"] == "192.168.56.31", "{status}");
-    scene.lab.wait_for("the old admin address to close", PATIENCE, || !reaches_admin())?;
-    assert!(web2()?["admin"] == "drain" && web2()?["health"] == "up", "{}", web2()?);
-    let socket = ha1.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5353"))?;
+    assert!(
+        status["cluster"] == "other" && status["members"][0]["address"] == "192.168.56.31",
+        "{status}"
+    );
+    scene
+        .lab
+        .wait_for("the old admin address to close", PATIENCE, || {
+            !reaches_admin()
+        })?;
+    assert!(
+        web2()?["admin"] == "drain" && web2()?["health"] == "up",
+        "{}",
+        web2()?
+    );
+    let socket = ha1
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind("127.0.0.1:5353"))?;
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.send_to(b"query", "127.0.0.1:53")?;
     assert_eq!(socket.recv(&mut [0; 16])?, 5);
@@ -197,7 +274,9 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     Ok(scene.await_home()?)
 }
 
-fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(sandbox: Sandbox) -> Outcome {
+fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
+    sandbox: Sandbox,
+) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
     let ha1 = scene.node("ha1")?;
     let (daemon, original) = (ha1.daemon()?, file(ha1)?);
@@ -206,29 +285,48 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(san
         install(broken)?;
         let error = run(ha1, &["upgrade", "--if-new"]).expect_err("it is no daemon");
         assert!(
-            error.starts_with("error: the new daemon has not taken over") && error.contains("\nhint: "),
+            error.starts_with("error: the new daemon has not taken over")
+                && error.contains("\nhint: "),
             "{error}"
         );
     }
     // Another name of the same file: a copy would not fit into the sandbox.
     let next = PathBuf::from("/run/next");
     fs::write(&next, "")?;
-    ha1.machine().command("mount").args(["--bind", CHINTHE]).arg(&next).succeed()?;
+    ha1.machine()
+        .command("mount")
+        .args(["--bind", CHINTHE])
+        .arg(&next)
+        .succeed()?;
     install(&next)?;
     fs::write(ha1.config(), "[cluster")?;
     assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));
-    scene.lab.wait_for("only the old daemon to be left", PATIENCE, || ha1.daemon().ok() == Some(daemon))?;
+    scene
+        .lab
+        .wait_for("only the old daemon to be left", PATIENCE, || {
+            ha1.daemon().ok() == Some(daemon)
+        })?;
 
     change(ha1, &format!("{original}[admin]\nnode_port = 7782\n"))?;
     kill_process(ha1.launcher()?, Signal::USR2)?;
-    let is_new =
-        |process: Pid| fs::read_link(format!("/proc/{process}/exe")).is_ok_and(|program| program == next);
-    let are_new =
-        || [ha1.launcher(), ha1.daemon(), ha1.guard()].into_iter().all(|process| process.is_ok_and(is_new));
-    scene.lab.wait_for("all processes to be the new program", PATIENCE, || are_new() && has_ended(daemon))?;
+    let is_new = |process: Pid| {
+        fs::read_link(format!("/proc/{process}/exe")).is_ok_and(|program| program == next)
+    };
+    let are_new = || {
+        [ha1.launcher(), ha1.daemon(), ha1.guard()]
+            .into_iter()
+            .all(|process| process.is_ok_and(is_new))
+    };
+    scene
+        .lab
+        .wait_for("all processes to be the new program", PATIENCE, || {
+            are_new() && has_ended(daemon)
+        })?;
     assert_untouched(&scene, began, term)?;
     assert!(ha1.is_named()?);
-    ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:7782"))?;
+    ha1.machine()
+        .namespace()
+        .within(|| TcpStream::connect("192.168.56.21:7782"))?;
 
     scene.moves_to("ha2", |_| ha1.crash())?;
     scene.await_home()?;
@@ -246,10 +344,19 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     upgrade(ha1)?;
 
-    change(ha2, &with(&file(ha2)?, "[[service]]\n", "[[service]]\ndrain_timeout = '2s'\n"))?;
+    change(
+        ha2,
+        &with(
+            &file(ha2)?,
+            "[[service]]\n",
+            "[[service]]\ndrain_timeout = '2s'\n",
+        ),
+    )?;
     let expiring = scene.lab.sessions(10)?;
     let old = upgrade(ha2)?;
-    scene.lab.wait_for("the old daemon to end", PATIENCE, || has_ended(old))?;
+    scene
+        .lab
+        .wait_for("the old daemon to end", PATIENCE, || has_ended(old))?;
     assert_all_survive(lasting);
     assert!(expiring.finish().survived < 10);
     scene.assert_one_answerer();
@@ -259,12 +366,17 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
 fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
-    let (before, config) =
-        (digest(ha1)?, file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n");
+    let (before, config) = (
+        digest(ha1)?,
+        file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n",
+    );
     for node in [ha1, ha2] {
         fs::write(node.config(), &config)?;
     }
-    let occupied = ha2.machine().namespace().within(|| TcpListener::bind("127.0.0.1:7799"))?;
+    let occupied = ha2
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind("127.0.0.1:7799"))?;
     let error = run(ha1, &["reload", "--cluster"]).expect_err("the port is in use on ha2");
     assert!(error.contains("ha2") && error.contains("7799"), "{error}");
     assert!(digest(ha1)? == before && digest(ha2)? == before);
@@ -289,23 +401,45 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     let crash_and_expect = |reason: &str| -> Outcome {
         let daemon = ha1.daemon()?;
         ha1.crash()?;
-        scene.lab.wait_for("another daemon to report the file", PATIENCE, || {
-            ha1.daemon().is_ok_and(|other| other != daemon)
-                && run(ha1, &["status"])
-                    .is_err_and(|text| text.contains("has refused") && text.contains(reason))
-        })?;
+        scene
+            .lab
+            .wait_for("another daemon to report the file", PATIENCE, || {
+                ha1.daemon().is_ok_and(|other| other != daemon)
+                    && run(ha1, &["status"])
+                        .is_err_and(|text| text.contains("has refused") && text.contains(reason))
+            })?;
         assert_eq!(digest(ha1)?, before);
         Ok(())
     };
     let kernel = "[[service]]\nname = 'k'\nforward = 'kernel'\nlisten = ['192.168.56.69:81']\n\
                   [[service.backend]]\nname = 'b'\naddress = '192.168.56.11:80'\n";
     for (path, content, reason) in [
-        (ha1.config(), with(&working, "priority", "priorty"), "unknown key"),
+        (
+            ha1.config(),
+            with(&working, "priority", "priorty"),
+            "unknown key",
+        ),
         (ha1.secret(), "short".to_owned(), "needs at least"),
-        (ha1.config(), format!("{working}[admin]\ntoken_file = '/run/none'\n"), "/run/none"),
-        (ha1.config(), with(&working, "eth1", "eth7"), "no interface `eth7`"),
-        (ha1.config(), with(&working, "0.0.0.0:80", "0.0.0.0:8081"), "is in use"),
-        (ha1.config(), format!("{working}{kernel}"), "does not forward"),
+        (
+            ha1.config(),
+            format!("{working}[admin]\ntoken_file = '/run/none'\n"),
+            "/run/none",
+        ),
+        (
+            ha1.config(),
+            with(&working, "eth1", "eth7"),
+            "no interface `eth7`",
+        ),
+        (
+            ha1.config(),
+            with(&working, "0.0.0.0:80", "0.0.0.0:8081"),
+            "is in use",
+        ),
+        (
+            ha1.config(),
+            format!("{working}{kernel}"),
+            "does not forward",
+        ),
     ] {
         fs::write(path, content)?;
         for command in [&["reload"][..], &["reload", "--cluster"], &["upgrade"]] {
@@ -328,7 +462,14 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
 fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
     let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(5)?);
-    change(ha1, &with(&file(ha1)?, "[[vip]]\n", "[[vip]]\nadvertisement_interval = '40s'\n"))?;
+    change(
+        ha1,
+        &with(
+            &file(ha1)?,
+            "[[vip]]\n",
+            "[[vip]]\nadvertisement_interval = '40s'\n",
+        ),
+    )?;
     // The fence of a new guard is open for less than this.
     let outlast_fence = || answers(&scene, Instant::now() + Duration::from_secs(2), 1);
     outlast_fence()?;
@@ -380,6 +521,9 @@ fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
         later = run(ha1, &["events"]).unwrap_or_default();
         later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
     })?;
-    assert!(later.starts_with(&events) && later.matches("member.joined").count() == 1, "{later}");
+    assert!(
+        later.starts_with(&events) && later.matches("member.joined").count() == 1,
+        "{later}"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Backends whose addresses come from a name server (dnsmasq), which changes them, fails and comes back.
+//! Backends whose addresses come from a name server (dnsmasq), which changes them, fails and comes
+//! back.
 
 use std::error::Error;
 use std::fs;
@@ -14,7 +15,9 @@ use crate::support::program::Program;
 use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_its_server_fails),
+    test_fn!(
+        clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_its_server_fails
+    ),
     test_fn!(srv_records_give_ports_weights_and_priorities),
 ];
 
@@ -28,8 +31,19 @@ impl NameServer {
     /// Starts a server with these records, as options of dnsmasq. `None` if it is not installed.
     fn start(lab: &Lab, records: &[&str]) -> Result<Option<Self>, Box<dyn Error>> {
         let mut command = lab.machine(SERVER)?.command("dnsmasq");
-        command.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/test/"]);
-        match command.args(records).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+        command.args([
+            "--no-daemon",
+            "--conf-file=/dev/null",
+            "--no-resolv",
+            "--no-hosts",
+            "--local=/test/",
+        ]);
+        match command
+            .args(records)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+        {
             Ok(child) => Ok(Some(Self(child))),
             Err(error) => {
                 assert!(!peers_are_required(), "dnsmasq: {error}");
@@ -58,37 +72,59 @@ impl Drop for NameServer {
     }
 }
 
-/// Starts a cluster with three web servers, and a backend with this address. The nodes use the name server.
+/// Starts a cluster with three web servers, and a backend with this address. The nodes use the name
+/// server.
 fn start(
     sandbox: Sandbox,
     address: &str,
     records: &[&str],
 ) -> Result<Option<(Scene, NameServer)>, Box<dyn Error>> {
-    let (cluster, _) = POST.split_once("[[service.backend]]").ok_or("no backends")?;
+    let (cluster, _) = POST
+        .split_once("[[service.backend]]")
+        .ok_or("no backends")?;
     let config = format!("{cluster}[[service.backend]]\nname = \"web\"\naddress = \"{address}\"\n");
-    let lab =
-        scene::post(sandbox).backends(3).config(ConfigSource::Text(config)).without_daemons().start()?;
-    let Some(server) = NameServer::start(&lab, records)? else { return Ok(None) };
+    let lab = scene::post(sandbox)
+        .backends(3)
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?;
+    let Some(server) = NameServer::start(&lab, records)? else {
+        return Ok(None);
+    };
     for node in lab.nodes() {
         let file = node.machine().run_folder().join("resolv.conf");
-        fs::write(&file, format!("nameserver {}\n", lab.machine(SERVER)?.address()))?;
+        fs::write(
+            &file,
+            format!("nameserver {}\n", lab.machine(SERVER)?.address()),
+        )?;
         let mut mount = node.machine().command("mount");
-        mount.arg("--bind").arg(&file).arg("/etc/resolv.conf").succeed()?;
+        mount
+            .arg("--bind")
+            .arg(&file)
+            .arg("/etc/resolv.conf")
+            .succeed()?;
         node.start()?;
     }
     Ok(Some((Scene::watch(lab)?, server)))
 }
 
-/// Waits until the client gets answers of exactly these web servers. No request that begins after `since` may fail.
+/// Waits until the client gets answers of exactly these web servers. No request that begins after
+/// `since` may fail.
 fn await_answers(scene: &Scene, since: Instant, webs: &[&str]) -> Outcome {
     let mut began = Instant::now();
-    scene.lab.wait_for(&format!("answers of {webs:?}"), PATIENCE, || {
-        let tally = scene.client.tally(began);
-        if tally.answers.keys().any(|web| !webs.contains(&web.as_str())) {
-            began = Instant::now();
-        }
-        tally.answers.len() == webs.len() && tally.answered() > 50
-    })?;
+    scene
+        .lab
+        .wait_for(&format!("answers of {webs:?}"), PATIENCE, || {
+            let tally = scene.client.tally(began);
+            if tally
+                .answers
+                .keys()
+                .any(|web| !webs.contains(&web.as_str()))
+            {
+                began = Instant::now();
+            }
+            tally.answers.len() == webs.len() && tally.answered() > 50
+        })?;
     let tally = scene.client.tally(since);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(())
@@ -100,7 +136,9 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     const WEB1: &str = "--host-record=web.test,192.168.56.11";
     const WEB2: &str = "--host-record=web.test,192.168.56.12";
     const WEB3: &str = "--host-record=web.test,192.168.56.13";
-    let Some((scene, server)) = start(sandbox, "web.test:80", &[WEB1, WEB2])? else { return Ok(()) };
+    let Some((scene, server)) = start(sandbox, "web.test:80", &[WEB1, WEB2])? else {
+        return Ok(());
+    };
     let (ha1, began) = (scene.node("ha1")?, Instant::now());
     await_answers(&scene, began, &["web1", "web2"])?;
     let server = server.replace(&scene.lab, &[WEB2, WEB3])?;
@@ -120,11 +158,15 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     // The health checks of the last known addresses continue.
     scene.lab.web("web1")?.stop()?;
     let stopped = Instant::now();
-    let is_down =
-        |endpoint: &Value| endpoint["address"] == "192.168.56.11:80" && endpoint["reason"] == "refused";
+    let is_down = |endpoint: &Value| {
+        endpoint["address"] == "192.168.56.11:80" && endpoint["reason"] == "refused"
+    };
     scene.lab.wait_for("web1 to be down", PATIENCE, || {
         backend(ha1, "web").is_ok_and(|web| {
-            web["health"] == "up" && web["endpoints"].as_array().is_some_and(|all| all.iter().any(is_down))
+            web["health"] == "up"
+                && web["endpoints"]
+                    .as_array()
+                    .is_some_and(|all| all.iter().any(is_down))
         })
     })?;
     scene.lab.web("web1")?.start()?;
@@ -145,11 +187,16 @@ fn srv_records_give_ports_weights_and_priorities(sandbox: Sandbox) -> Outcome {
         "--host-record=web2.test,192.168.56.12",
         "--host-record=web3.test,192.168.56.13",
     ];
-    let Some((scene, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else { return Ok(()) };
+    let Some((scene, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
+        return Ok(());
+    };
     let began = Instant::now();
     await_answers(&scene, began, &["web1", "web2"])?;
     let [web1, web2] = ["web1", "web2"].map(|web| scene.client.tally(began).answers[web] as f64);
-    assert!((2.5..3.5).contains(&(web1 / web2)), "{web1} and {web2} answers");
+    assert!(
+        (2.5..3.5).contains(&(web1 / web2)),
+        "{web1} and {web2} answers"
+    );
     for web in ["web1", "web2"] {
         scene.lab.web(web)?.stop()?;
     }

@@ -28,11 +28,14 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn is(scene: &Scene, node: &str, web: &str, health: &str) -> bool {
-    scene.node(node).and_then(|node| backend(node, web)).is_ok_and(|backend| backend["health"] == health)
+    scene
+        .node(node)
+        .and_then(|node| backend(node, web))
+        .is_ok_and(|backend| backend["health"] == health)
 }
 
-/// Without clients, each connection that a web server receives is a health check. Only one node runs: when a holder loses a backend,
-/// the other nodes check it once more.
+/// Without clients, each connection that a web server receives is a health check. Only one node
+/// runs: when a holder loses a backend, the other nodes check it once more.
 fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).without_daemons().start()?;
     let node = lab.node("ha2")?;
@@ -42,7 +45,13 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
     let web = lab.machine("web1")?;
     let ha2 = lab.machine("ha2")?.address();
     let mut sniffer = Sniffer::at(web)?;
-    let mut probes = || sniffer.heard().iter().filter(|p| p.opens() && p.from == ha2 && p.port == 80).count();
+    let mut probes = || {
+        sniffer
+            .heard()
+            .iter()
+            .filter(|p| p.opens() && p.from == ha2 && p.port == 80)
+            .count()
+    };
 
     // Right after a check, so that none is running when the server stops.
     let mut seen = 0;
@@ -71,13 +80,23 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
     let downtime = || -> Result<f64, Box<dyn std::error::Error>> {
         let text = node.metrics()?;
         let series = |line: &&str| {
-            line.starts_with("chinthe_backend_downtime_seconds_total{") && line.contains("backend=\"web1\"")
+            line.starts_with("chinthe_backend_downtime_seconds_total{")
+                && line.contains("backend=\"web1\"")
         };
-        Ok(text.lines().find(series).and_then(|line| line.rsplit(' ').next()).ok_or("no series")?.parse()?)
+        Ok(text
+            .lines()
+            .find(series)
+            .and_then(|line| line.rsplit(' ').next())
+            .ok_or("no series")?
+            .parse()?)
     };
     let down = downtime()?;
     assert!(down > 0.0, "{down}");
-    assert_eq!(downtime()?.to_bits(), down.to_bits(), "it ended with the second good probe");
+    assert_eq!(
+        downtime()?.to_bits(),
+        down.to_bits(),
+        "it ended with the second good probe"
+    );
     Ok(())
 }
 
@@ -86,13 +105,18 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
     scene.lab.web("web1")?.stop()?;
     // Its connections ended with it. New ones get another backend.
     let stopped = Instant::now();
-    scene.lab.wait_for("web1 to be down", PATIENCE, || is(&scene, "ha1", "web1", "down"))?;
+    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+        is(&scene, "ha1", "web1", "down")
+    })?;
     let down = Instant::now();
     scene.lab.web("web1")?.start()?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || is(&scene, "ha1", "web1", "up"))?;
+    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+        is(&scene, "ha1", "web1", "up")
+    })?;
     let back = Instant::now();
     scene.lab.wait_for("web1 to answer clients", PATIENCE, || {
-        scene.client.tally(back).answers.contains_key("web1") && scene.client.tally(stopped).answered() > 100
+        scene.client.tally(back).answers.contains_key("web1")
+            && scene.client.tally(stopped).answered() > 100
     })?;
     scene.client.finish();
     let tally = scene.client.tally(stopped);
@@ -103,9 +127,18 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
         .into_iter()
         .filter(|e| e.ended < down)
         .find(|exchange| exchange.outcome.as_deref() == Ok("web1"));
-    assert!(early.is_none(), "a stopped server can't have answered: {early:?}");
+    assert!(
+        early.is_none(),
+        "a stopped server can't have answered: {early:?}"
+    );
     scene.assert_one_answerer();
-    assert!(sum(scene.node("ha1")?, "chinthe_service_connections_rejected_total", &[])? < 0.5);
+    assert!(
+        sum(
+            scene.node("ha1")?,
+            "chinthe_service_connections_rejected_total",
+            &[]
+        )? < 0.5
+    );
     assert!(
         sum(
             scene.node("ha1")?,
@@ -120,9 +153,13 @@ fn no_request_fails_when_a_web_server_loses_its_cable(sandbox: Sandbox) -> Outco
     let mut scene = scene::start(sandbox)?;
     scene.lab.machine("web2")?.unplug()?;
     let unplugged = Instant::now();
-    scene.lab.wait_for("web2 to be down", PATIENCE, || is(&scene, "ha1", "web2", "down"))?;
+    scene.lab.wait_for("web2 to be down", PATIENCE, || {
+        is(&scene, "ha1", "web2", "down")
+    })?;
     scene.lab.machine("web2")?.plug()?;
-    scene.lab.wait_for("web2 to be up", PATIENCE, || is(&scene, "ha1", "web2", "up"))?;
+    scene.lab.wait_for("web2 to be up", PATIENCE, || {
+        is(&scene, "ha1", "web2", "up")
+    })?;
     let back = Instant::now();
     scene.lab.wait_for("web2 to answer clients", PATIENCE, || {
         scene.client.tally(back).answers.contains_key("web2")
@@ -141,27 +178,60 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
     }
     for node in ["ha1", "ha2"] {
         for web in ["web1", "web2"] {
-            scene.lab.wait_for("both backends to be down", PATIENCE, || is(&scene, node, web, "down"))?;
+            scene
+                .lab
+                .wait_for("both backends to be down", PATIENCE, || {
+                    is(&scene, node, web, "down")
+                })?;
         }
     }
     // The last clients that wait are closed when the queue timeout is over.
     let waiting = Instant::now();
-    scene.lab.wait_for("the end of the queue timeout", PATIENCE, || {
-        scene.client.tally(waiting).failures.contains_key(&ExchangeFailure::Empty)
-    })?;
+    scene
+        .lab
+        .wait_for("the end of the queue timeout", PATIENCE, || {
+            scene
+                .client
+                .tally(waiting)
+                .failures
+                .contains_key(&ExchangeFailure::Empty)
+        })?;
     let down = Instant::now();
-    scene.lab.wait_for("clients to be turned away", PATIENCE, || scene.client.tally(down).failed() > 20)?;
+    scene
+        .lab
+        .wait_for("clients to be turned away", PATIENCE, || {
+            scene.client.tally(down).failed() > 20
+        })?;
     scene.client.finish();
     let tally = scene.client.tally(down);
-    let closed = |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
-    assert!(tally.answered() == 0 && tally.failures.keys().all(closed), "{tally:?}");
-    let holder =
-        scene.lab.nodes().iter().find(|node| scene.arp_monitor.holder().as_deref() == Some(node.name()));
+    let closed =
+        |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
+    assert!(
+        tally.answered() == 0 && tally.failures.keys().all(closed),
+        "{tally:?}"
+    );
+    let holder = scene
+        .lab
+        .nodes()
+        .iter()
+        .find(|node| scene.arp_monitor.holder().as_deref() == Some(node.name()));
     let holder = holder.ok_or("no node holds the VIP")?;
-    assert!(sum(holder, "chinthe_service_connections_rejected_total", &["reason=\"no_backend\""])? >= 20.0);
+    assert!(
+        sum(
+            holder,
+            "chinthe_service_connections_rejected_total",
+            &["reason=\"no_backend\""]
+        )? >= 20.0
+    );
     let log = holder.log_text();
-    assert!(log.contains("service.no_backend service=\"myweb\""), "{log}");
-    assert!(log.matches("no backend").count() < 50, "a flood of clients is no flood of lines");
+    assert!(
+        log.contains("service.no_backend service=\"myweb\""),
+        "{log}"
+    );
+    assert!(
+        log.matches("no backend").count() < 50,
+        "a flood of clients is no flood of lines"
+    );
     for node in scene.lab.nodes() {
         assert_eq!(node.get("/livez")?, "ok\n");
     }
@@ -170,31 +240,62 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
 }
 
 /// The nodes notice each loss and each end of it at different times.
-fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(sandbox: Sandbox) -> Outcome {
+fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = scene::start(sandbox)?;
     let nodes = scene.lab.nodes();
-    let transitions = || nodes.iter().map(scene::transitions).sum::<Result<f64, chinthe_lab::LabError>>();
-    let all_are = |health: &str| {
-        let pairs = nodes.iter().flat_map(|node| ["web1", "web2"].map(|web| (node.name(), web)));
-        pairs.into_iter().all(|(node, web)| is(&scene, node, web, health))
+    let transitions = || {
+        nodes
+            .iter()
+            .map(scene::transitions)
+            .sum::<Result<f64, chinthe_lab::LabError>>()
     };
-    scene.lab.wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
+    let all_are = |health: &str| {
+        let pairs = nodes
+            .iter()
+            .flat_map(|node| ["web1", "web2"].map(|web| (node.name(), web)));
+        pairs
+            .into_iter()
+            .all(|(node, web)| is(&scene, node, web, health))
+    };
+    scene
+        .lab
+        .wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
     let before = transitions()?;
     for (refuse, until_down) in [(true, false), (true, false), (true, true), (false, true)] {
         let began = Instant::now();
         for web in ["web1", "web2"] {
-            if refuse { scene.lab.web(web)?.stop()? } else { scene.lab.machine(web)?.unplug()? }
+            if refuse {
+                scene.lab.web(web)?.stop()?
+            } else {
+                scene.lab.machine(web)?.unplug()?
+            }
         }
-        scene.lab.wait_for("clients to fail", PATIENCE, || scene.client.tally(began).failed() > 20)?;
+        scene.lab.wait_for("clients to fail", PATIENCE, || {
+            scene.client.tally(began).failed() > 20
+        })?;
         if until_down {
-            scene.lab.wait_for("the backends to be down", PATIENCE, || all_are("down"))?;
+            scene
+                .lab
+                .wait_for("the backends to be down", PATIENCE, || all_are("down"))?;
         }
         for web in ["web1", "web2"] {
-            if refuse { scene.lab.web(web)?.start()? } else { scene.lab.machine(web)?.plug()? }
+            if refuse {
+                scene.lab.web(web)?.start()?
+            } else {
+                scene.lab.machine(web)?.plug()?
+            }
         }
         let back = Instant::now();
-        scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(back))?;
-        scene.lab.wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
+        scene
+            .lab
+            .wait_for("the client to be served", PATIENCE, || {
+                scene.client.answered_since(back)
+            })?;
+        scene
+            .lab
+            .wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
         assert!((transitions()? - before).abs() < 0.5, "the VIP has moved");
     }
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -202,23 +303,42 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(sa
 }
 
 /// A client whose requests may take long.
-fn patient(lab: &Lab, target: impl Into<SocketAddr>, interval: Duration) -> Result<Client, LabError> {
+fn patient(
+    lab: &Lab,
+    target: impl Into<SocketAddr>,
+    interval: Duration,
+) -> Result<Client, LabError> {
     let plan = ClientPlan::of(target);
-    lab.client(ClientPlan { timeout: Duration::from_secs(10), interval, ..plan })
+    lab.client(ClientPlan {
+        timeout: Duration::from_secs(10),
+        interval,
+        ..plan
+    })
 }
 
-/// A patient client that starts when ha1 holds the VIP. Earlier requests would all arrive at the same moment.
+/// A patient client that starts when ha1 holds the VIP. Earlier requests would all arrive at the
+/// same moment.
 fn client_of_the_vip(lab: &Lab, interval: Duration) -> Result<Client, LabError> {
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || scene::holder(ha1).as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        scene::holder(ha1).as_deref() == Some("ha1")
+    })?;
     patient(lab, TARGET, interval)
 }
 
 /// The requests since `since` that failed although the node has accepted the connection.
 fn lost(client: &Client, since: Instant) -> Vec<Exchange> {
-    let is_lost =
-        |exchange: &Exchange| exchange.outcome.as_ref().is_err_and(|f| *f != ExchangeFailure::Refused);
-    client.exchanges(since).into_iter().filter(is_lost).collect()
+    let is_lost = |exchange: &Exchange| {
+        exchange
+            .outcome
+            .as_ref()
+            .is_err_and(|f| *f != ExchangeFailure::Refused)
+    };
+    client
+        .exchanges(since)
+        .into_iter()
+        .filter(is_lost)
+        .collect()
 }
 
 /// Each health check takes 0.3 s, so that many clients arrive before its result.
@@ -228,7 +348,9 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     const CHECK: Duration = Duration::from_millis(300);
     let slow = "check = { type = \"exec\", command = [\"sleep\", \"0.3\"], ";
     let config = POST.replace("check = { type = \"tcp\", ", slow);
-    let builder = scene::post(sandbox).nodes(1).config(ConfigSource::Text(config.clone()));
+    let builder = scene::post(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Text(config.clone()));
     let lab = builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
@@ -237,18 +359,23 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     let mut client = patient(&lab, (address, 80), PACE)?;
     let mut other = patient(&lab, (address, 81), PACE)?;
     let has_waited = |client: &Client, since| {
-        let waited =
-            |exchange: &Exchange| exchange.outcome.is_ok() && exchange.ended - exchange.started > CHECK / 2;
+        let waited = |exchange: &Exchange| {
+            exchange.outcome.is_ok() && exchange.ended - exchange.started > CHECK / 2
+        };
         client.exchanges(since).iter().any(waited)
     };
     ha1.start()?;
-    lab.wait_for("the first clients to be served", PATIENCE, || has_waited(&client, began))?;
+    lab.wait_for("the first clients to be served", PATIENCE, || {
+        has_waited(&client, began)
+    })?;
 
     let more = "\n[[service]]\nname = \"new\"\nlisten = [\"0.0.0.0:81\"]\ncheck = { type = \"exec\", command = [\"sleep\", \"0.3\"] }\n\
                 [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:80\"\n";
     fs::write(ha1.config(), config + more)?;
     ha1.reload()?;
-    lab.wait_for("the new service's clients to be served", PATIENCE, || has_waited(&other, began))?;
+    lab.wait_for("the new service's clients to be served", PATIENCE, || {
+        has_waited(&other, began)
+    })?;
     other.finish();
 
     let maintained = Instant::now();
@@ -257,7 +384,9 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
             ha1.command().args([state, web]).succeed()?;
         }
     }
-    lab.wait_for("clients to be served after it", PATIENCE, || has_waited(&client, maintained))?;
+    lab.wait_for("clients to be served after it", PATIENCE, || {
+        has_waited(&client, maintained)
+    })?;
     client.finish();
     for client in [&client, &other] {
         assert!(lost(client, began).is_empty(), "{:?}", lost(client, began));
@@ -266,10 +395,17 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
 }
 
 fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
-    let (one, _) = POST.split_once("\n[[service.backend]]\nname = \"web2\"").ok_or("no web2")?;
-    let lab = scene::post(sandbox).nodes(1).config(ConfigSource::Text(one.into())).start()?;
+    let (one, _) = POST
+        .split_once("\n[[service.backend]]\nname = \"web2\"")
+        .ok_or("no web2")?;
+    let lab = scene::post(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Text(one.into()))
+        .start()?;
     let mut client = client_of_the_vip(&lab, PACE)?;
-    lab.wait_for("the client to be served", PATIENCE, || client.first_answer().is_some())?;
+    lab.wait_for("the client to be served", PATIENCE, || {
+        client.first_answer().is_some()
+    })?;
     let ha1 = lab.node("ha1")?;
     lab.web("web1")?.stop()?;
     // Requests that it has already received are lost.
@@ -279,14 +415,27 @@ fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
     })?;
     lab.web("web1")?.start()?;
     let back = Instant::now();
-    lab.wait_for("clients to be served again", PATIENCE, || client.answered_since(back))?;
+    lab.wait_for("clients to be served again", PATIENCE, || {
+        client.answered_since(back)
+    })?;
     lab.wait_for("no client to wait", PATIENCE, || {
         sum(ha1, "chinthe_service_connections_waiting", &[]).is_ok_and(|waiting| waiting < 0.5)
     })?;
     client.finish();
-    let slowest = client.exchanges(stopped).iter().map(|e| e.ended - back.max(e.started)).max();
-    eprintln!("{:?}, the slowest {slowest:?} after the return", client.tally(stopped));
-    assert!(lost(&client, stopped).is_empty(), "{:?}", client.tally(stopped));
+    let slowest = client
+        .exchanges(stopped)
+        .iter()
+        .map(|e| e.ended - back.max(e.started))
+        .max();
+    eprintln!(
+        "{:?}, the slowest {slowest:?} after the return",
+        client.tally(stopped)
+    );
+    assert!(
+        lost(&client, stopped).is_empty(),
+        "{:?}",
+        client.tally(stopped)
+    );
     Ok(())
 }
 
@@ -305,23 +454,35 @@ fn fail_each(
 ) -> Result<Vec<Outage>, Box<dyn Error>> {
     let third = "\n[[service.backend]]\nname = \"web3\"\naddress = \"192.168.56.13:80\"\n";
     let config = format!("{POST}{third}");
-    let lab = scene::post(sandbox).nodes(1).backends(3).config(ConfigSource::Text(config)).start()?;
+    let lab = scene::post(sandbox)
+        .nodes(1)
+        .backends(3)
+        .config(ConfigSource::Text(config))
+        .start()?;
     let mut client = client_of_the_vip(&lab, PACE / 2)?;
     let (mut outages, first) = (Vec::new(), Instant::now());
     for web in ["web1", "web2", "web3"] {
         let since = Instant::now();
-        lab.wait_for("all backends to answer", PATIENCE, || client.tally(since).answers.len() == 3)?;
+        lab.wait_for("all backends to answer", PATIENCE, || {
+            client.tally(since).answers.len() == 3
+        })?;
         fail(&lab, web)?;
         let began = Instant::now();
-        lab.wait_for("500 answers without it", PATIENCE, || client.tally(began).answered() >= 500)?;
+        lab.wait_for("500 answers without it", PATIENCE, || {
+            client.tally(began).answered() >= 500
+        })?;
         outages.push((began, Instant::now()));
         repair(&lab, web)?;
     }
     client.finish();
     let all = client.exchanges(first);
     let outage = |(began, ended)| {
-        let is_during = |request: &&Exchange| request.ended + PACE >= began && request.started < ended;
-        Outage { began, requests: all.iter().filter(is_during).cloned().collect() }
+        let is_during =
+            |request: &&Exchange| request.ended + PACE >= began && request.started < ended;
+        Outage {
+            began,
+            requests: all.iter().filter(is_during).cloned().collect(),
+        }
     };
     Ok(outages.into_iter().map(outage).collect())
 }
@@ -332,30 +493,67 @@ const PACE: Duration = Duration::from_millis(4);
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// A request that the killed web server has already received can't be sent to another one.
-fn at_500_requests_per_second_a_killed_backend_costs_at_most_one_request(sandbox: Sandbox) -> Outcome {
-    let outages = fail_each(sandbox, |lab, web| lab.web(web)?.stop(), |lab, web| lab.web(web)?.start())?;
+fn at_500_requests_per_second_a_killed_backend_costs_at_most_one_request(
+    sandbox: Sandbox,
+) -> Outcome {
+    let outages = fail_each(
+        sandbox,
+        |lab, web| lab.web(web)?.stop(),
+        |lab, web| lab.web(web)?.start(),
+    )?;
     let mut lost = 0;
     for Outage { began, requests } in &outages {
-        let failed: Vec<_> = requests.iter().filter(|request| request.outcome.is_err()).collect();
+        let failed: Vec<_> = requests
+            .iter()
+            .filter(|request| request.outcome.is_err())
+            .collect();
         eprintln!("{} of {} requests failed", failed.len(), requests.len());
-        assert!(failed.iter().all(|request| request.started <= *began), "{failed:?}");
+        assert!(
+            failed.iter().all(|request| request.started <= *began),
+            "{failed:?}"
+        );
         lost += failed.len();
     }
     // On a busy machine, more than one request can be open at the same moment.
-    assert!(lost <= outages.len(), "{lost} requests in {} outages", outages.len());
+    assert!(
+        lost <= outages.len(),
+        "{lost} requests in {} outages",
+        outages.len()
+    );
     Ok(())
 }
 
-fn at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable(sandbox: Sandbox) -> Outcome {
-    let outages =
-        fail_each(sandbox, |lab, web| lab.machine(web)?.unplug(), |lab, web| lab.machine(web)?.plug())?;
+fn at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable(
+    sandbox: Sandbox,
+) -> Outcome {
+    let outages = fail_each(
+        sandbox,
+        |lab, web| lab.machine(web)?.unplug(),
+        |lab, web| lab.machine(web)?.plug(),
+    )?;
     for Outage { began, requests } in outages {
-        let new: Vec<_> = requests.iter().filter(|request| request.started >= began).collect();
-        let slowest = new.iter().map(|request| request.ended - request.started).max().unwrap_or_default();
-        let failed = new.iter().filter(|request| request.outcome.is_err()).count();
-        eprintln!("{failed} of {} requests failed, the slowest took {slowest:?}", new.len());
+        let new: Vec<_> = requests
+            .iter()
+            .filter(|request| request.started >= began)
+            .collect();
+        let slowest = new
+            .iter()
+            .map(|request| request.ended - request.started)
+            .max()
+            .unwrap_or_default();
+        let failed = new
+            .iter()
+            .filter(|request| request.outcome.is_err())
+            .count();
+        eprintln!(
+            "{failed} of {} requests failed, the slowest took {slowest:?}",
+            new.len()
+        );
         // A failed health check ends the wait, before the 5 s of `timeout.connect` do.
-        assert!(failed == 0 && slowest < INTERVAL * 2, "{failed}, {slowest:?}");
+        assert!(
+            failed == 0 && slowest < INTERVAL * 2,
+            "{failed}, {slowest:?}"
+        );
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! How single connections end, and what the log says about it.
 //!
-//! The same connections go through chinthe and through haproxy, and both must report the same to a syslog server. What
-//! differs on purpose: without a connected backend haproxy names the last one that it has tried, and chinthe none.
+//! The same connections go through chinthe and through haproxy, and both must report the same to a
+//! syslog server. What differs on purpose: without a connected backend haproxy names the last one
+//! that it has tried, and chinthe none.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -26,7 +27,8 @@ pub(super) const TESTS: &[Test] = &[
 
 const SYSLOG: u16 = 5140;
 
-/// How each connection ends: the service's name, its client and server timeout in milliseconds, and haproxy's two letters.
+/// How each connection ends: the service's name, its client and server timeout in milliseconds, and
+/// haproxy's two letters.
 const CASES: [(&str, [u16; 2], &str); 6] = [
     ("complete", [5000, 5000], "--"),
     ("client-resets", [5000, 5000], "CD"),
@@ -41,19 +43,39 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
         return Ok(());
     }
     let lab = start(sandbox)?;
-    let (ha1, ha2, web, client) =
-        (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?, lab.machine("client")?);
-    let syslog = web.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SYSLOG)))?;
+    let (ha1, ha2, web, client) = (
+        lab.node("ha1")?,
+        lab.machine("ha2")?,
+        lab.machine("web1")?,
+        lab.machine("client")?,
+    );
+    let syslog = web
+        .namespace()
+        .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SYSLOG)))?;
     syslog.set_read_timeout(Some(PATIENCE))?;
-    for ((name, ..), port) in
-        CASES.into_iter().zip(8001..).filter(|((name, ..), _)| *name != "nothing-listens")
+    for ((name, ..), port) in CASES
+        .into_iter()
+        .zip(8001..)
+        .filter(|((name, ..), _)| *name != "nothing-listens")
     {
-        let listener = web.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+        let listener = web
+            .namespace()
+            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
         // The proxy may end the connection first.
-        thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(answer(stream, name))));
+        thread::spawn(move || {
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|stream| drop(answer(stream, name)))
+        });
     }
     let folder = ha2.run_folder();
-    run(ha2.command("haproxy").args(["-db", "-f"]).arg(folder.join("haproxy.cfg")), &folder.join("log"))?;
+    run(
+        ha2.command("haproxy")
+            .args(["-db", "-f"])
+            .arg(folder.join("haproxy.cfg")),
+        &folder.join("log"),
+    )?;
     ha1.start()?;
     for ((name, _, state), port) in CASES.into_iter().zip(8001..) {
         let mut lines = BTreeMap::new();
@@ -77,7 +99,10 @@ fn a_client_that_disappears_is_found_without_a_timeout(sandbox: Sandbox) -> Outc
                   [[service]]\nname = \"web\"\nlisten = [\"0.0.0.0:8001\"]\nkeepalive = \"1s\"\n\
                   timeout = { client = \"never\", server = \"never\" }\ncheck = { type = \"none\" }\n\
                   [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:8001\"\n";
-    let lab = Lab::builder(sandbox).program(CHINTHE).backends(1).config(ConfigSource::Text(config.into()));
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .backends(1)
+        .config(ConfigSource::Text(config.into()));
     let lab = lab.without_daemons().start()?;
     let (ha1, client) = (lab.node("ha1")?, lab.machine("client")?);
     let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001));
@@ -86,7 +111,9 @@ fn a_client_that_disappears_is_found_without_a_timeout(sandbox: Sandbox) -> Outc
     let _client = connect(&lab, client, (ha1.machine().address(), 8001).into())?;
     let _backend = backend.accept()?;
     let open = || ha1.status().ok()?["services"][0]["connections_active"].as_u64();
-    lab.wait_for("the connection to be counted", PATIENCE, || open() == Some(1))?;
+    lab.wait_for("the connection to be counted", PATIENCE, || {
+        open() == Some(1)
+    })?;
     client.drop_packets_to(ha1.machine())?;
     lab.wait_for("the connection to end", PATIENCE, || open() == Some(0))?;
     Ok(())
@@ -114,15 +141,24 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
              server b 192.168.56.11:{port}\n"
         )?;
     }
-    let lab = lab.config(ConfigSource::Text(chinthe)).without_daemons().start()?;
-    fs::write(lab.machine("ha2")?.run_folder().join("haproxy.cfg"), haproxy)?;
+    let lab = lab
+        .config(ConfigSource::Text(chinthe))
+        .without_daemons()
+        .start()?;
+    fs::write(
+        lab.machine("ha2")?.run_folder().join("haproxy.cfg"),
+        haproxy,
+    )?;
     Ok(lab)
 }
 
 fn connect(lab: &Lab, client: &Machine, address: SocketAddr) -> Result<TcpStream, Box<dyn Error>> {
     let mut stream = None;
     lab.wait_for("the proxy to listen", PATIENCE, || {
-        stream = client.namespace().within(move || TcpStream::connect(address)).ok();
+        stream = client
+            .namespace()
+            .within(move || TcpStream::connect(address))
+            .ok();
         stream.is_some()
     })?;
     stream.ok_or_else(|| "no connection".into())
@@ -171,11 +207,18 @@ fn next_line(syslog: &UdpSocket, service: &str) -> Result<Line, Box<dyn Error>> 
     loop {
         let length = syslog.recv(&mut message)?;
         let message = String::from_utf8_lossy(&message[..length]).into_owned();
-        let words: Vec<&str> = message.split_whitespace().skip_while(|word| !word.starts_with('[')).collect();
+        let words: Vec<&str> = message
+            .split_whitespace()
+            .skip_while(|word| !word.starts_with('['))
+            .collect();
         if let [_, name, _, _, bytes, state, ..] = words[..]
             && name == service
         {
-            return Ok(Line { bytes: bytes.to_owned(), state: state.to_owned(), words: words.len() });
+            return Ok(Line {
+                bytes: bytes.to_owned(),
+                state: state.to_owned(),
+                words: words.len(),
+            });
         }
     }
 }

@@ -13,9 +13,12 @@ use crate::support::problems::await_none;
 use crate::support::reload::tell;
 use crate::support::scene::{self, PATIENCE, POST, VIP, backend, holder};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(the_proxy_loses_queries_only_until_a_dead_backend_is_noticed)
-    .heavy()
-    .within(Duration::from_secs(3600))];
+pub(super) const TESTS: &[Test] =
+    &[
+        test_fn!(the_proxy_loses_queries_only_until_a_dead_backend_is_noticed)
+            .heavy()
+            .within(Duration::from_secs(3600)),
+    ];
 
 /// Queries per second, unless `CHINTHE_DNS_RATE` sets another number.
 const RATE: u64 = 5000;
@@ -39,19 +42,28 @@ struct Output(Vec<(Instant, String)>);
 
 impl Output {
     fn count(&self, name: &str) -> Option<u64> {
-        let rest = self.0.iter().find_map(|(_, line)| line.trim().strip_prefix(name))?;
+        let rest = self
+            .0
+            .iter()
+            .find_map(|(_, line)| line.trim().strip_prefix(name))?;
         rest.split_whitespace().next()?.parse().ok()
     }
 
     /// When the last query that was lost had been sent.
     fn last_loss(&self) -> Option<Instant> {
-        self.0.iter().rfind(|(_, line)| line.starts_with("[Timeout]"))?.0.checked_sub(TIMEOUT)
+        self.0
+            .iter()
+            .rfind(|(_, line)| line.starts_with("[Timeout]"))?
+            .0
+            .checked_sub(TIMEOUT)
     }
 }
 
-/// Sends queries from 200 ports for so many `seconds`. `meanwhile` gets a function that waits until a share of this time is over.
+/// Sends queries from 200 ports for so many `seconds`. `meanwhile` gets a function that waits until
+/// a share of this time is over.
 ///
-/// dnsperf has at most 100 open queries. They fit into the receive buffer of one dnsmasq, also when dnsperf catches up after a pause.
+/// dnsperf has at most 100 open queries. They fit into the receive buffer of one dnsmasq, also when
+/// dnsperf catches up after a pause.
 fn send_queries(
     lab: &Lab,
     [rate, seconds]: [u64; 2],
@@ -60,12 +72,28 @@ fn send_queries(
     let client = lab.machine("client")?;
     let names = client.run_folder().join("names");
     fs::write(&names, "www.test A\n")?;
-    let options = format!("-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -t {} -d", TIMEOUT.as_secs());
+    let options = format!(
+        "-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -t {} -d",
+        TIMEOUT.as_secs()
+    );
     let mut command = client.command("stdbuf");
-    let mut dnsperf = Running(command.args(options.split(' ')).arg(names).stdout(Stdio::piped()).spawn()?);
-    let (began, lines) =
-        (Instant::now(), BufReader::new(dnsperf.0.stdout.take().ok_or("no output")?).lines());
-    let reader = thread::spawn(|| lines.map_while(Result::ok).map(|line| (Instant::now(), line)).collect());
+    let mut dnsperf = Running(
+        command
+            .args(options.split(' '))
+            .arg(names)
+            .stdout(Stdio::piped())
+            .spawn()?,
+    );
+    let (began, lines) = (
+        Instant::now(),
+        BufReader::new(dnsperf.0.stdout.take().ok_or("no output")?).lines(),
+    );
+    let reader = thread::spawn(|| {
+        lines
+            .map_while(Result::ok)
+            .map(|line| (Instant::now(), line))
+            .collect()
+    });
     meanwhile(&|share| {
         let end = began + Duration::from_secs(seconds).mul_f64(share);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
@@ -73,7 +101,10 @@ fn send_queries(
         }
     })?;
     let output = Output(reader.join().map_err(|_| "the reader has panicked")?);
-    for (_, line) in output.0.iter().filter(|(_, line)| line.contains("Queries") || line.contains("Latency"))
+    for (_, line) in output
+        .0
+        .iter()
+        .filter(|(_, line)| line.contains("Queries") || line.contains("Latency"))
     {
         eprintln!("{line}");
     }
@@ -84,26 +115,37 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     if !is_installed("dnsmasq", "dnsmasq-base") || !is_installed("dnsperf", "dnsperf") {
         return Ok(());
     }
-    let (rate, seconds) =
-        (env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?, endurance()?.as_secs());
+    let (rate, seconds) = (
+        env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?,
+        endurance()?.as_secs(),
+    );
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let serve = |machine| -> Result<Running, Box<dyn Error>> {
-        let options =
-            "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --host-record=www.test,192.0.2.1";
+        let options = "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --host-record=www.test,192.0.2.1";
         let mut command = lab.machine(machine)?.command("dnsmasq");
-        Ok(Running(command.args(options.split(' ')).stderr(Stdio::null()).spawn()?))
+        Ok(Running(
+            command
+                .args(options.split(' '))
+                .stderr(Stdio::null())
+                .spawn()?,
+        ))
     };
     let (web1, _web2) = (serve("web1")?, serve("web2")?);
     for node in [ha1, ha2] {
         node.start()?;
     }
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || holder(ha2).as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        holder(ha2).as_deref() == Some("ha1")
+    })?;
     await_none(&lab, &["ha1", "ha2"])?;
 
     let output = send_queries(&lab, [rate, seconds], |await_share| {
@@ -114,7 +156,10 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     })?;
     assert_eq!(holder(ha1).as_deref(), Some("ha2"));
     assert_eq!(output.count("Queries lost:"), Some(0));
-    assert!(output.count("Queries completed:") >= Some(rate * seconds * 95 / 100), "the rate was lower");
+    assert!(
+        output.count("Queries completed:") >= Some(rate * seconds * 95 / 100),
+        "the rate was lower"
+    );
 
     let mut noticed_at = None;
     let began = Instant::now();
@@ -127,7 +172,8 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         Ok(())
     })?;
     let noticed_at = noticed_at.ok_or("not noticed")?;
-    let [noticed, last_loss] = [Some(noticed_at), output.last_loss()].map(|at| at.map(|at| at - began));
+    let [noticed, last_loss] =
+        [Some(noticed_at), output.last_loss()].map(|at| at.map(|at| at - began));
     eprintln!("noticed after {noticed:?}, last lost query after {last_loss:?}");
     assert!(
         noticed < Some(Duration::from_secs(SECONDS_WITH_FAULT).saturating_sub(TIMEOUT * 2)),

@@ -33,18 +33,35 @@ struct Case {
 }
 
 const fn up(name: &'static str, port: u16, check: &'static str) -> Case {
-    Case { name, port, check, reason: None }
+    Case {
+        name,
+        port,
+        check,
+        reason: None,
+    }
 }
 
 const fn down(name: &'static str, port: u16, check: &'static str, reason: &'static str) -> Case {
-    Case { name, port, check, reason: Some(reason) }
+    Case {
+        name,
+        port,
+        check,
+        reason: Some(reason),
+    }
 }
 
 /// Starts a node that checks the backends every 100 ms.
 fn start(sandbox: Sandbox, cases: &[Case]) -> Result<Lab, Box<dyn std::error::Error>> {
     let mut text =
-        "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n".to_owned();
-    for (number, Case { name, port, check, .. }) in cases.iter().enumerate() {
+        "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n"
+            .to_owned();
+    for (
+        number,
+        Case {
+            name, port, check, ..
+        },
+    ) in cases.iter().enumerate()
+    {
         let listen = 10_000 + number;
         write!(
             text,
@@ -53,32 +70,47 @@ fn start(sandbox: Sandbox, cases: &[Case]) -> Result<Lab, Box<dyn std::error::Er
              [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:{port}\"\n"
         )?;
     }
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(1).backends(1).config(ConfigSource::Text(text));
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(1)
+        .backends(1)
+        .config(ConfigSource::Text(text));
     Ok(lab.start()?)
 }
 
-/// Waits until each backend has its verdict and has been checked `checks` more times, and still has the verdict.
+/// Waits until each backend has its verdict and has been checked `checks` more times, and still has
+/// the verdict.
 fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
     let node = lab.node("ha1")?;
     let has_verdict = |case: &Case, found: &mut String| {
         let status = node.status().unwrap_or_default();
         let services = status["services"].as_array().cloned().unwrap_or_default();
-        let service =
-            services.iter().find(|service| service["name"] == case.name).cloned().unwrap_or_default();
+        let service = services
+            .iter()
+            .find(|service| service["name"] == case.name)
+            .cloned()
+            .unwrap_or_default();
         let backend = &service["backends"][0];
         *found = format!("{} {}", backend["health"], backend["reason"]);
         match case.reason {
             None => backend["health"] == "up",
             Some(reason) => {
                 backend["health"] == "down"
-                    && backend["reason"].as_str().is_some_and(|known| known.starts_with(reason))
+                    && backend["reason"]
+                        .as_str()
+                        .is_some_and(|known| known.starts_with(reason))
             }
         }
     };
     for case in cases {
         let mut found = String::new();
         let result = lab.wait_for(case.name, PATIENCE, || has_verdict(case, &mut found));
-        assert!(result.is_ok(), "{}: {found}, expected {:?}", case.name, case.reason);
+        assert!(
+            result.is_ok(),
+            "{}: {found}, expected {:?}",
+            case.name,
+            case.reason
+        );
     }
     for case in cases {
         let label = format!("service=\"{}\"", case.name);
@@ -86,7 +118,12 @@ fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
         let end = checked() + checks;
         lab.wait_for("further checks", PATIENCE, || checked() >= end)?;
         let mut found = String::new();
-        assert!(has_verdict(case, &mut found), "{}: {found}, expected {:?}", case.name, case.reason);
+        assert!(
+            has_verdict(case, &mut found),
+            "{}: {found}, expected {:?}",
+            case.name,
+            case.reason
+        );
     }
     Ok(())
 }
@@ -107,7 +144,11 @@ fn await_line(lab: &Lab, log: &Path, text: &str) -> Result<usize, Box<dyn std::e
 
 /// The lines of a log after the first `known` ones.
 fn new_lines(log: &Path, known: usize) -> Result<Vec<String>, std::io::Error> {
-    Ok(fs::read_to_string(log)?.lines().skip(known).map(str::to_owned).collect())
+    Ok(fs::read_to_string(log)?
+        .lines()
+        .skip(known)
+        .map(str::to_owned)
+        .collect())
 }
 
 const NGINX: &str = r#"
@@ -153,11 +194,28 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
     }
     let cases = [
         up("ready", 8080, "type = 'http', path = '/ready'"),
-        up("options", 8080, "type = 'http', path = '/ready', method = 'OPTIONS'"),
+        up(
+            "options",
+            8080,
+            "type = 'http', path = '/ready', method = 'OPTIONS'",
+        ),
         up("moved", 8080, "type = 'http', path = '/moved'"),
-        up("accepted", 8080, "type = 'http', path = '/replica', status = '200,503'"),
-        down("replica", 8080, "type = 'http', path = '/replica'", "HTTP status 503"),
-        up("body", 8080, "type = 'http', path = '/ready', body = '^ready'"),
+        up(
+            "accepted",
+            8080,
+            "type = 'http', path = '/replica', status = '200,503'",
+        ),
+        down(
+            "replica",
+            8080,
+            "type = 'http', path = '/replica'",
+            "HTTP status 503",
+        ),
+        up(
+            "body",
+            8080,
+            "type = 'http', path = '/ready', body = '^ready'",
+        ),
         down(
             "other-body",
             8080,
@@ -166,12 +224,36 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
         ),
         up("host", 8080, "type = 'http', host = 'db.example'"),
         down("other-host", 8080, "type = 'http'", "HTTP status 404"),
-        down("closed", 8080, "type = 'http', path = '/closed'", "connection closed"),
-        up("https", 80, "type = 'http', port = 8443, tls = true, host = 'db.example'"),
-        down("other-name", 8443, "type = 'http', tls = true", "HTTP status 403"),
-        down("no-https", 8080, "type = 'http', tls = true", "no TLS: the answer is not TLS"),
+        down(
+            "closed",
+            8080,
+            "type = 'http', path = '/closed'",
+            "connection closed",
+        ),
+        up(
+            "https",
+            80,
+            "type = 'http', port = 8443, tls = true, host = 'db.example'",
+        ),
+        down(
+            "other-name",
+            8443,
+            "type = 'http', tls = true",
+            "HTTP status 403",
+        ),
+        down(
+            "no-https",
+            8080,
+            "type = 'http', tls = true",
+            "no TLS: the answer is not TLS",
+        ),
         up("tls", 8443, "type = 'tls'"),
-        down("no-tls", 8080, "type = 'tls'", "no TLS: the answer is not TLS"),
+        down(
+            "no-tls",
+            8080,
+            "type = 'tls'",
+            "no TLS: the answer is not TLS",
+        ),
         down("refused", 9, "type = 'http'", "refused"),
         down("silent", 7000, "type = 'http'", "timeout"),
         up("none", 9, "type = 'none'"),
@@ -179,19 +261,46 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
     // The kernel accepts connections for it, but it never answers.
-    let _silent = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
+    let _silent = web1
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
     let (folder, log) = (web1.run_folder(), web1.run_folder().join("nginx.log"));
     fs::write(folder.join("nginx.conf"), NGINX)?;
     Command::new("openssl")
-        .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
-        .args(["-subj", "/CN=db.example", "-keyout", "key.pem", "-out", "certificate.pem"])
+        .args([
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:prime256v1",
+            "-nodes",
+        ])
+        .args([
+            "-subj",
+            "/CN=db.example",
+            "-keyout",
+            "key.pem",
+            "-out",
+            "certificate.pem",
+        ])
         .current_dir(folder)
         .succeed()?;
     let mut nginx = web1.command("nginx");
-    nginx.arg("-p").arg(folder).arg("-c").arg(folder.join("nginx.conf")).arg("-e").arg(&log);
+    nginx
+        .arg("-p")
+        .arg(folder)
+        .arg("-c")
+        .arg(folder.join("nginx.conf"))
+        .arg("-e")
+        .arg(&log);
     run(&mut nginx, &log)?;
     await_verdicts(&lab, &cases, 3.0)?;
-    assert_eq!(fs::read_to_string(&log)?, "", "the checks are no errors for nginx");
+    assert_eq!(
+        fs::read_to_string(&log)?,
+        "",
+        "the checks are no errors for nginx"
+    );
 
     let node = lab.node("ha1")?;
     for (service, result) in [
@@ -203,13 +312,25 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
         ("refused", "refused"),
         ("silent", "timeout"),
     ] {
-        let labels = [&format!("service=\"{service}\"")[..], &format!("result=\"{result}\"")];
-        assert!(sum(node, "chinthe_backend_checks_total", &labels)? > 0.0, "{labels:?}");
+        let labels = [
+            &format!("service=\"{service}\"")[..],
+            &format!("result=\"{result}\""),
+        ];
+        assert!(
+            sum(node, "chinthe_backend_checks_total", &labels)? > 0.0,
+            "{labels:?}"
+        );
     }
     let shown = node.command().arg("status").exit_with(&[3])?;
     assert!(shown.contains("down (HTTP status 503)"), "{shown}");
-    assert!(shown.contains("`replica/b` (192.168.56.11:8080) is down: HTTP status 503"), "{shown}");
-    assert!(node.get("/")?.contains("HTTP status 503"), "the page has the reason");
+    assert!(
+        shown.contains("`replica/b` (192.168.56.11:8080) is down: HTTP status 503"),
+        "{shown}"
+    );
+    assert!(
+        node.get("/")?.contains("HTTP status 503"),
+        "the page has the reason"
+    );
     let event = "backend.down service=\"replica\" backend=\"b\" from=\"unknown\" reason=\"";
     assert!(node.log_text().contains(event), "{}", node.log_text());
     Ok(())
@@ -222,8 +343,17 @@ fn redis_is_asked_with_and_without_a_password(sandbox: Sandbox) -> Outcome {
     let password = r#"steps = [{ send = "AUTH x\r\n" }, { expect = '^\+OK' }, { send = "PING\r\n" }, { expect = 'PONG' }]"#;
     let cases = [
         up("open", 6379, "type = 'redis'"),
-        up("bytes", 6379, "steps = [{ send_hex = '50494e47 0d0a' }, { expect_hex = '2b 50 4f 4e 47' }]"),
-        down("locked", 6380, "type = 'redis'", "unexpected answer: -NOAUTH Authentication required."),
+        up(
+            "bytes",
+            6379,
+            "steps = [{ send_hex = '50494e47 0d0a' }, { expect_hex = '2b 50 4f 4e 47' }]",
+        ),
+        down(
+            "locked",
+            6380,
+            "type = 'redis'",
+            "unexpected answer: -NOAUTH Authentication required.",
+        ),
         up("password", 6380, password),
         down(
             "other-password",
@@ -238,7 +368,16 @@ fn redis_is_asked_with_and_without_a_password(sandbox: Sandbox) -> Outcome {
     for port_and_password in [["6379", ""], ["6380", "x"]] {
         let [port, password] = port_and_password;
         let mut server = web1.command("redis-server");
-        server.args(["--port", port, "--requirepass", password, "--protected-mode", "no", "--save", ""]);
+        server.args([
+            "--port",
+            port,
+            "--requirepass",
+            password,
+            "--protected-mode",
+            "no",
+            "--save",
+            "",
+        ]);
         run(&mut server, &log)?;
     }
     await_verdicts(&lab, &cases, 5.0)
@@ -258,16 +397,29 @@ fn a_mail_server_does_not_log_its_checks(sandbox: Sandbox) -> Outcome {
     if !is_installed("exim4", "exim4-daemon-light") {
         return Ok(());
     }
-    let cases = [up("mail", 25, "type = 'smtp'"), down("other", 80, "type = 'smtp'", "timeout")];
+    let cases = [
+        up("mail", 25, "type = 'smtp'"),
+        down("other", 80, "type = 'smtp'", "timeout"),
+    ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
     let folder = web1.run_folder().join("exim");
     fs::create_dir(&folder)?;
-    Command::new("chown").arg("Debian-exim").arg(&folder).succeed()?;
+    Command::new("chown")
+        .arg("Debian-exim")
+        .arg(&folder)
+        .succeed()?;
     let config = folder.join("exim.conf");
-    fs::write(&config, EXIM.replace("FOLDER", &folder.display().to_string()))?;
+    fs::write(
+        &config,
+        EXIM.replace("FOLDER", &folder.display().to_string()),
+    )?;
     let mut server = web1.command("exim4");
-    server.arg("-C").arg(&config).args(["-bdf", "-oX", "25", "-oP"]).arg(folder.join("pid"));
+    server
+        .arg("-C")
+        .arg(&config)
+        .args(["-bdf", "-oX", "25", "-oP"])
+        .arg(folder.join("pid"));
     run(&mut server, &folder.join("output"))?;
     let log = folder.join("main.log");
     await_line(&lab, &log, "daemon started")?;
@@ -276,25 +428,41 @@ fn a_mail_server_does_not_log_its_checks(sandbox: Sandbox) -> Outcome {
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 10.0)?;
     let complaints = |line: &String| {
-        ["unexpected", "synchronization", "lost", "error", "dropped"].iter().any(|word| line.contains(word))
+        ["unexpected", "synchronization", "lost", "error", "dropped"]
+            .iter()
+            .any(|word| line.contains(word))
     };
-    let complaints: Vec<String> = new_lines(&log, known)?.into_iter().filter(complaints).collect();
+    let complaints: Vec<String> = new_lines(&log, known)?
+        .into_iter()
+        .filter(complaints)
+        .collect();
     assert!(complaints.is_empty(), "{complaints:#?}");
     Ok(())
 }
 
 fn postgres_does_not_log_checks_that_it_accepts(sandbox: Sandbox) -> Outcome {
-    let Some(programs) = postgres_programs().filter(|_| is_installed("pg_ctlcluster", "postgresql")) else {
+    let Some(programs) =
+        postgres_programs().filter(|_| is_installed("pg_ctlcluster", "postgresql"))
+    else {
         return Ok(());
     };
     if sandbox.user_namespace() {
         println!("skipped: PostgreSQL needs a second user, which only root can provide");
         return Ok(());
     }
-    let refused = "unexpected answer: no pg_hba.conf entry for host \"192.168.56.21\", user \"postgres\"";
+    let refused =
+        "unexpected answer: no pg_hba.conf entry for host \"192.168.56.21\", user \"postgres\"";
     let cases = [
-        up("accepted", 5432, "type = 'postgres', user = 'open', database = 'postgres'"),
-        up("asks-for-password", 5432, "type = 'postgres', user = 'closed', database = 'postgres'"),
+        up(
+            "accepted",
+            5432,
+            "type = 'postgres', user = 'open', database = 'postgres'",
+        ),
+        up(
+            "asks-for-password",
+            5432,
+            "type = 'postgres', user = 'closed', database = 'postgres'",
+        ),
         down("refused", 5432, "type = 'postgres'", refused),
         down(
             "unknown",
@@ -307,31 +475,50 @@ fn postgres_does_not_log_checks_that_it_accepts(sandbox: Sandbox) -> Outcome {
     let web1 = lab.machine("web1")?;
     let folder = web1.run_folder().join("postgres");
     fs::create_dir(&folder)?;
-    Command::new("chown").arg("postgres").arg(&folder).succeed()?;
+    Command::new("chown")
+        .arg("postgres")
+        .arg(&folder)
+        .succeed()?;
     let data = folder.join("data");
     let mut create = as_postgres(web1, &programs.join("initdb"));
-    create.args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust", "-D"]).arg(&data);
+    create
+        .args([
+            "--no-sync",
+            "--wal-segsize=1",
+            "--locale=C",
+            "--auth=trust",
+            "-D",
+        ])
+        .arg(&data);
     create.current_dir(&folder).succeed()?;
     let access = "local all all trust\nhost postgres open all trust\nhost postgres closed all scram-sha-256\n\
                   host postgres missing all trust\n";
     fs::write(data.join("pg_hba.conf"), access)?;
     let log = folder.join("log");
     let mut server = as_postgres(web1, &programs.join("postgres"));
-    server.arg("-D").arg(&data).args(["-c", "listen_addresses=*", "-c", "fsync=off", "-k"]).arg(&folder);
+    server
+        .arg("-D")
+        .arg(&data)
+        .args(["-c", "listen_addresses=*", "-c", "fsync=off", "-k"])
+        .arg(&folder);
     run(server.current_dir(&folder), &log)?;
     await_line(&lab, &log, "ready to accept connections")?;
     let mut users = as_postgres(web1, Path::new("psql"));
-    users
-        .arg("-h")
-        .arg(&folder)
-        .args(["-c", "CREATE ROLE open LOGIN; CREATE ROLE closed LOGIN PASSWORD 'x'"]);
+    users.arg("-h").arg(&folder).args([
+        "-c",
+        "CREATE ROLE open LOGIN; CREATE ROLE closed LOGIN PASSWORD 'x'",
+    ]);
     users.current_dir(&folder).succeed()?;
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 10.0)?;
     let is_expected = |line: &String| {
-        line.contains("no pg_hba.conf entry for host") || line.contains("role \"missing\" does not exist")
+        line.contains("no pg_hba.conf entry for host")
+            || line.contains("role \"missing\" does not exist")
     };
-    let others: Vec<String> = new_lines(&log, known)?.into_iter().filter(|line| !is_expected(line)).collect();
+    let others: Vec<String> = new_lines(&log, known)?
+        .into_iter()
+        .filter(|line| !is_expected(line))
+        .collect();
     assert!(others.is_empty(), "{others:#?}");
     Ok(())
 }
@@ -354,27 +541,57 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
     let web1 = lab.machine("web1")?;
     let (folder, socket) = (web1.run_folder(), web1.run_folder().join("mariadb.sock"));
     // The server only blocks machines whose name it knows.
-    fs::write(folder.join("hosts"), "127.0.0.1 localhost\n192.168.56.21 balancer\n")?;
-    web1.command("mount").arg("--bind").arg(folder.join("hosts")).arg("/etc/hosts").succeed()?;
+    fs::write(
+        folder.join("hosts"),
+        "127.0.0.1 localhost\n192.168.56.21 balancer\n",
+    )?;
+    web1.command("mount")
+        .arg("--bind")
+        .arg(folder.join("hosts"))
+        .arg("/etc/hosts")
+        .succeed()?;
     let data = format!("--datadir={}", folder.join("mariadb").display());
-    let small = ["--innodb-log-file-size=4M", "--innodb-buffer-pool-size=8M", "--user=root"];
+    let small = [
+        "--innodb-log-file-size=4M",
+        "--innodb-buffer-pool-size=8M",
+        "--user=root",
+    ];
     let mut create = web1.command("mariadb-install-db");
-    create.args(["--no-defaults", "--auth-root-authentication-method=normal", &data]).args(small);
+    create
+        .args([
+            "--no-defaults",
+            "--auth-root-authentication-method=normal",
+            &data,
+        ])
+        .args(small);
     create.succeed()?;
     let log = folder.join("mariadb.log");
     let mut server = web1.command("mariadbd");
-    server.args(["--no-defaults", "--max-connect-errors=5", "--socket"]).arg(&socket).arg(&data).args(small);
+    server
+        .args(["--no-defaults", "--max-connect-errors=5", "--socket"])
+        .arg(&socket)
+        .arg(&data)
+        .args(small);
     run(&mut server, &log)?;
     await_line(&lab, &log, "ready for connections")?;
     let mut users = web1.command("mariadb");
-    users.args(["--no-defaults", "-uroot", "-S"]).arg(&socket).args(["-e", "CREATE USER monitor@'%'"]);
+    users
+        .args(["--no-defaults", "-uroot", "-S"])
+        .arg(&socket)
+        .args(["-e", "CREATE USER monitor@'%'"]);
     users.succeed()?;
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 20.0)?;
     let lines = new_lines(&log, known)?;
-    let others: Vec<&String> = lines.iter().filter(|line| !line.contains("Access denied for user")).collect();
+    let others: Vec<&String> = lines
+        .iter()
+        .filter(|line| !line.contains("Access denied for user"))
+        .collect();
     assert!(others.is_empty(), "{others:#?}");
-    assert!(!lines.iter().any(|line| line.contains("monitor")), "{lines:#?}");
+    assert!(
+        !lines.iter().any(|line| line.contains("monitor")),
+        "{lines:#?}"
+    );
     Ok(())
 }
 
@@ -383,7 +600,12 @@ fn a_command_gets_the_backend_and_decides(sandbox: Sandbox) -> Outcome {
                                $CHINTHE_ADDRESS $CHINTHE_PORT\" = \"environment b 192.168.56.11 81\"']";
     let cases = [
         up("environment", 81, ENVIRONMENT),
-        down("fails", 80, "type = 'exec', command = ['sh', '-c', 'exit 7']", "exit status 7"),
+        down(
+            "fails",
+            80,
+            "type = 'exec', command = ['sh', '-c', 'exit 7']",
+            "exit status 7",
+        ),
         down(
             "hangs",
             80,
@@ -425,10 +647,15 @@ backend = [{ name = "local", address = "127.0.0.1:8008" }]
 "#;
 
 fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox) -> Outcome {
-    let lab =
-        Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(ON_ONE_NODE.into())).start()?;
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .config(ConfigSource::Text(ON_ONE_NODE.into()))
+        .start()?;
     let problems = |name: &str| -> Vec<String> {
-        let status = lab.node(name).and_then(chinthe_lab::Node::status).unwrap_or_default();
+        let status = lab
+            .node(name)
+            .and_then(chinthe_lab::Node::status)
+            .unwrap_or_default();
         status["problems"]
             .as_array()
             .into_iter()
@@ -442,18 +669,26 @@ fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox)
             .all(|kind| problems("ha1").iter().any(|found| found == kind))
     };
     lab.wait_for("both failures to be problems", PATIENCE, has_both)?;
-    let listener =
-        lab.machine("ha2")?.namespace().within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 8008)))?;
+    let listener = lab
+        .machine("ha2")?
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 8008)))?;
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
             let _ = std::io::Write::write_all(&mut client, b"HTTP/1.0 200 OK\r\n\r\n");
         }
     });
     for node in lab.nodes() {
-        let is_well =
-            || holder(node).as_deref() == Some("ha2") && node.command().arg("status").succeed().is_ok();
+        let is_well = || {
+            holder(node).as_deref() == Some("ha2") && node.command().arg("status").succeed().is_ok()
+        };
         let found = lab.wait_for("a status without problems", PATIENCE, is_well);
-        assert!(found.is_ok(), "{}: {:?}", node.name(), problems(node.name()));
+        assert!(
+            found.is_ok(),
+            "{}: {:?}",
+            node.name(),
+            problems(node.name())
+        );
     }
     Ok(())
 }

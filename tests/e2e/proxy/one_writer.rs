@@ -24,7 +24,8 @@ pub(super) const TESTS: &[Test] = &[
 const INTERVAL: Duration = Duration::from_millis(200);
 const PORT: u16 = 5432;
 
-/// Creates two nodes with the primary on web1 and the backup on web2. Only the backup's server runs.
+/// Creates two nodes with the primary on web1 and the backup on web2. Only the backup's server
+/// runs.
 fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
     let (cluster, _) = POST.split_once("[[service]]").ok_or("no service")?;
     let config = format!(
@@ -36,18 +37,25 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
          {{ name = 'web2', address = '192.168.56.12:{PORT}', backup = true }}]\n",
         INTERVAL.as_millis()
     );
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?;
     serve(lab.machine("web2")?)?;
     Ok(lab)
 }
 
 /// Starts a server that sends its machine's name, and keeps the connections open.
 fn serve(machine: &Machine) -> Outcome {
-    let listener = machine.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
+    let listener = machine
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
     let name = machine.name().to_owned();
     thread::spawn(move || {
         let clients = listener.incoming().flatten();
-        clients.filter(|mut client| client.write_all(name.as_bytes()).is_ok()).collect::<Vec<_>>()
+        clients
+            .filter(|mut client| client.write_all(name.as_bytes()).is_ok())
+            .collect::<Vec<_>>()
     });
     Ok(())
 }
@@ -56,9 +64,14 @@ fn serve(machine: &Machine) -> Outcome {
 fn await_session(lab: &Lab, server: &str) -> Result<TcpStream, Box<dyn Error>> {
     let (client, mut found) = (lab.machine("client")?.namespace(), None);
     let open = || {
-        let mut session = client.within(|| TcpStream::connect_timeout(&TARGET.into(), INTERVAL)).ok()?;
+        let mut session = client
+            .within(|| TcpStream::connect_timeout(&TARGET.into(), INTERVAL))
+            .ok()?;
         let mut name = [0; 4];
-        session.set_read_timeout(Some(PATIENCE)).and_then(|()| session.read_exact(&mut name)).ok()?;
+        session
+            .set_read_timeout(Some(PATIENCE))
+            .and_then(|()| session.read_exact(&mut name))
+            .ok()?;
         (name == server.as_bytes()).then_some(session)
     };
     lab.wait_for(&format!("a session at {server}"), PATIENCE, || {
@@ -86,27 +99,42 @@ fn a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_pri
 
 fn assert_ends(mut session: TcpStream) {
     let end = session.read(&mut [0]).map_err(|error| error.kind());
-    assert!(matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+    assert!(
+        matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
+        "{end:?}"
+    );
 }
 
-fn clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down(sandbox: Sandbox) -> Outcome {
+fn clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down(
+    sandbox: Sandbox,
+) -> Outcome {
     const PORTS: usize = 40;
     let lab = create(sandbox, 2)?;
     let ha1 = lab.node("ha1")?;
     serve(lab.machine("web1")?)?;
     ha1.start()?;
     await_session(&lab, "web1")?;
-    host::set(ha1.machine(), "ipv4/ip_local_port_range", &format!("50000 {}", 50_000 + PORTS - 1))?;
-    let _open = (0..PORTS).map(|_| await_session(&lab, "web1")).collect::<Result<Vec<_>, _>>()?;
+    host::set(
+        ha1.machine(),
+        "ipv4/ip_local_port_range",
+        &format!("50000 {}", 50_000 + PORTS - 1),
+    )?;
+    let _open = (0..PORTS)
+        .map(|_| await_session(&lab, "web1"))
+        .collect::<Result<Vec<_>, _>>()?;
     let checks = || sum(ha1, "chinthe_backend_checks_total", &[]).unwrap_or_default();
     let before = checks();
-    lab.wait_for("more checks than `fall`", PATIENCE, || checks() > before + 20.0)?;
+    lab.wait_for("more checks than `fall`", PATIENCE, || {
+        checks() > before + 20.0
+    })?;
     assert_eq!(backend(ha1, "web1")?["health"], "up");
     Ok(())
 }
 
 /// The primary moves to the other machine, first alone and then with another name for the service.
-fn an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes(sandbox: Sandbox) -> Outcome {
+fn an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = create(sandbox, 2)?;
     let ha1 = lab.node("ha1")?;
     serve(lab.machine("web1")?)?;
@@ -137,6 +165,12 @@ fn a_node_that_starts_gives_the_primary_no_client_before_its_rise(sandbox: Sandb
     ha1.start()?;
     await_session(&lab, "web1")?;
     // A few checks follow at once when the nodes' verdicts differ.
-    assert!(returned.elapsed() > INTERVAL * (RISE - 5), "a client after {:?}", returned.elapsed());
-    Ok(lab.wait_for("ha1 to hold the VIP", PATIENCE, || holder(ha2).as_deref() == Some("ha1"))?)
+    assert!(
+        returned.elapsed() > INTERVAL * (RISE - 5),
+        "a client after {:?}",
+        returned.elapsed()
+    );
+    Ok(lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        holder(ha2).as_deref() == Some("ha1")
+    })?)
 }

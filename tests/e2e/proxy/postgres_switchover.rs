@@ -1,5 +1,5 @@
-//! A cluster of two `PostgreSQL` servers as Patroni runs it: an HTTP endpoint beside each server reports its role, and
-//! clients reach the primary through chinthe.
+//! A cluster of two `PostgreSQL` servers as Patroni runs it: an HTTP endpoint beside each server
+//! reports its role, and clients reach the primary through chinthe.
 
 use std::error::Error;
 use std::fs;
@@ -55,7 +55,8 @@ name = "pg2"
 address = "192.168.56.12:5432"
 "#;
 
-/// The longest time in which a replica that was the primary a moment ago gets writes: two checks, on a busy machine.
+/// The longest time in which a replica that was the primary a moment ago gets writes: two checks,
+/// on a busy machine.
 const NOTICED: Duration = Duration::from_secs(1);
 
 /// A `PostgreSQL` server.
@@ -70,17 +71,33 @@ impl<'a> Server<'a> {
     fn new(machine: &'a Machine, programs: &Path) -> Result<Self, Box<dyn Error>> {
         let folder = machine.run_folder().join("postgres");
         fs::create_dir(&folder)?;
-        Command::new("chown").arg("postgres").arg(&folder).succeed()?;
+        Command::new("chown")
+            .arg("postgres")
+            .arg(&folder)
+            .succeed()?;
         let data = folder.join("data");
-        let listener = machine.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
+        let listener = machine
+            .namespace()
+            .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
         let own = data.clone();
-        thread::spawn(move || listener.incoming().flatten().for_each(|client| report_role(client, &own)));
-        Ok(Self { machine, programs: programs.to_owned(), data })
+        thread::spawn(move || {
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|client| report_role(client, &own))
+        });
+        Ok(Self {
+            machine,
+            programs: programs.to_owned(),
+            data,
+        })
     }
 
     fn program(&self, name: &str) -> Command {
         let mut command = as_postgres(self.machine, &self.programs.join(name));
-        command.current_dir(self.machine.run_folder()).env("PGDATA", &self.data);
+        command
+            .current_dir(self.machine.run_folder())
+            .env("PGDATA", &self.data);
         command
     }
 
@@ -100,7 +117,9 @@ impl<'a> Server<'a> {
     fn copy(&self, primary: &Server<'_>) -> Outcome {
         let host = primary.machine.address().to_string();
         self.program("pg_basebackup")
-            .args(["-R", "-N", "-c", "fast", "-U", "postgres", "-h", &host, "-D"])
+            .args([
+                "-R", "-N", "-c", "fast", "-U", "postgres", "-h", &host, "-D",
+            ])
             .arg(&self.data)
             .succeed()?;
         Ok(())
@@ -108,7 +127,10 @@ impl<'a> Server<'a> {
 
     /// Makes a stopped primary follow another one.
     fn follow(&self, primary: &Server<'_>) -> Outcome {
-        let source = format!("primary_conninfo = 'user=postgres host={}'\n", primary.machine.address());
+        let source = format!(
+            "primary_conninfo = 'user=postgres host={}'\n",
+            primary.machine.address()
+        );
         fs::File::options()
             .append(true)
             .open(self.data.join("postgresql.auto.conf"))?
@@ -118,10 +140,15 @@ impl<'a> Server<'a> {
 
     /// Starts the server, and waits for its role.
     fn start(&self, lab: &Lab, role: &str) -> Outcome {
-        run(&mut self.program("postgres"), &self.machine.run_folder().join("postgres.log"))?;
-        Ok(lab.wait_for(&format!("{} to be {role}", self.machine.name()), PATIENCE, || {
-            has_role(&self.data, role)
-        })?)
+        run(
+            &mut self.program("postgres"),
+            &self.machine.run_folder().join("postgres.log"),
+        )?;
+        Ok(lab.wait_for(
+            &format!("{} to be {role}", self.machine.name()),
+            PATIENCE,
+            || has_role(&self.data, role),
+        )?)
     }
 
     /// The numbers in the table, in order.
@@ -131,18 +158,27 @@ impl<'a> Server<'a> {
     }
 }
 
-/// Whether the server accepts sessions as `primary` or `replica`. `standby.signal` disappears with the promotion.
+/// Whether the server accepts sessions as `primary` or `replica`. `standby.signal` disappears with
+/// the promotion.
 fn has_role(data: &Path, role: &str) -> bool {
-    let accepts =
-        fs::read_to_string(data.join("postmaster.pid")).is_ok_and(|text| text.trim_end().ends_with("ready"));
+    let accepts = fs::read_to_string(data.join("postmaster.pid"))
+        .is_ok_and(|text| text.trim_end().ends_with("ready"));
     accepts && data.join("standby.signal").exists() == (role == "replica")
 }
 
 fn report_role(mut client: TcpStream, data: &Path) {
     let mut request = [0; 1024];
     let length = client.read(&mut request).unwrap_or_default();
-    let role = if request[..length].starts_with(b"GET /primary ") { "primary" } else { "replica" };
-    let status = if has_role(data, role) { "200 OK" } else { "503 Service Unavailable" };
+    let role = if request[..length].starts_with(b"GET /primary ") {
+        "primary"
+    } else {
+        "replica"
+    };
+    let status = if has_role(data, role) {
+        "200 OK"
+    } else {
+        "503 Service Unavailable"
+    };
     // The node may have given up.
     let _ = write!(client, "HTTP/1.0 {status}\r\n\r\n");
 }
@@ -150,12 +186,19 @@ fn report_role(mut client: TcpStream, data: &Path) {
 /// Runs a statement on the machine of the server.
 fn psql(machine: &Machine, statement: &str) -> Command {
     let mut command = machine.command("psql");
-    command.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statement, "user=postgres host=127.0.0.1"]);
+    command.args([
+        "-XAtq",
+        "-v",
+        "ON_ERROR_STOP=1",
+        "-c",
+        statement,
+        "user=postgres host=127.0.0.1",
+    ]);
     command
 }
 
-/// Writes one number after the other, each through a new connection to the service `primary`. Prints the time in seconds, the
-/// number, and the error if the write was not acknowledged.
+/// Writes one number after the other, each through a new connection to the service `primary`.
+/// Prints the time in seconds, the number, and the error if the write was not acknowledged.
 const WRITER: &str = r#"
 number=0
 while :; do
@@ -177,11 +220,17 @@ struct Attempt {
 fn attempts(log: &Path) -> Result<Vec<Attempt>, Box<dyn Error>> {
     let text = fs::read_to_string(log)?;
     // The last line may be incomplete.
-    let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+    let lines = text
+        .split_inclusive('\n')
+        .filter_map(|line| line.strip_suffix('\n'));
     let attempt = |line: &str| -> Result<Attempt, Box<dyn Error>> {
         let mut words = line.splitn(3, ' ');
         let mut next = || words.next().ok_or("an incomplete line");
-        Ok(Attempt { seconds: next()?.parse()?, number: next()?.parse()?, error: next()?.trim().to_owned() })
+        Ok(Attempt {
+            seconds: next()?.parse()?,
+            number: next()?.parse()?,
+            error: next()?.trim().to_owned(),
+        })
     };
     lines.map(attempt).collect()
 }
@@ -189,7 +238,9 @@ fn attempts(log: &Path) -> Result<Vec<Attempt>, Box<dyn Error>> {
 /// Opens a session at a replica, and returns its connection.
 fn open_session(client: &Machine) -> Result<TcpStream, Box<dyn Error>> {
     let service = SocketAddr::from(([192, 168, 56, 21], 5001));
-    let mut session = client.namespace().within(move || TcpStream::connect(service))?;
+    let mut session = client
+        .namespace()
+        .within(move || TcpStream::connect(service))?;
     session.set_read_timeout(Some(PATIENCE))?;
     session.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0")?;
     // The server's first message accepts the user.
@@ -200,7 +251,9 @@ fn open_session(client: &Machine) -> Result<TcpStream, Box<dyn Error>> {
 }
 
 fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sandbox) -> Outcome {
-    let Some(programs) = postgres_programs().filter(|_| is_installed("pg_ctlcluster", "postgresql")) else {
+    let Some(programs) =
+        postgres_programs().filter(|_| is_installed("pg_ctlcluster", "postgresql"))
+    else {
         return Ok(());
     };
     if sandbox.user_namespace() {
@@ -208,9 +261,15 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         return Ok(());
     }
     let config = ConfigSource::Text(CONFIG.into());
-    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(1).config(config).start()?;
-    let (pg1, pg2) =
-        (Server::new(lab.machine("web1")?, &programs)?, Server::new(lab.machine("web2")?, &programs)?);
+    let lab = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(1)
+        .config(config)
+        .start()?;
+    let (pg1, pg2) = (
+        Server::new(lab.machine("web1")?, &programs)?,
+        Server::new(lab.machine("web2")?, &programs)?,
+    );
     pg1.create()?;
     pg1.start(&lab, "primary")?;
     psql(pg1.machine, "CREATE TABLE numbers (n integer)").succeed()?;
@@ -230,34 +289,53 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
     let mut session = open_session(client)?;
     let log = client.run_folder().join("writes.log");
     let mut writer = run(client.command("bash").args(["-c", WRITER]), &log)?;
-    lab.wait_for("some writes", PATIENCE, || pg1.numbers().is_ok_and(|numbers| numbers.len() > 5))?;
+    lab.wait_for("some writes", PATIENCE, || {
+        pg1.numbers().is_ok_and(|numbers| numbers.len() > 5)
+    })?;
 
-    // As Patroni does it: the old primary stops after the replica has received everything, and follows it afterwards.
-    pg1.program("pg_ctl").args(["stop", "-m", "fast"]).succeed()?;
+    // As Patroni does it: the old primary stops after the replica has received everything, and
+    // follows it afterwards.
+    pg1.program("pg_ctl")
+        .args(["stop", "-m", "fast"])
+        .succeed()?;
     pg2.program("pg_ctl").arg("promote").succeed()?;
     pg1.follow(&pg2)?;
     pg1.start(&lab, "replica")?;
     lab.wait_for("pg2 to be the primary", PATIENCE, || is_served(1))?;
     let before = pg2.numbers()?.len();
-    lab.wait_for("more writes", PATIENCE, || pg2.numbers().is_ok_and(|numbers| numbers.len() > before + 5))?;
+    lab.wait_for("more writes", PATIENCE, || {
+        pg2.numbers()
+            .is_ok_and(|numbers| numbers.len() > before + 5)
+    })?;
     writer.kill()?;
     writer.wait()?;
 
     let (attempts, numbers) = (attempts(&log)?, pg2.numbers()?);
-    let failed: Vec<&Attempt> = attempts.iter().filter(|attempt| !attempt.error.is_empty()).collect();
+    let failed: Vec<&Attempt> = attempts
+        .iter()
+        .filter(|attempt| !attempt.error.is_empty())
+        .collect();
     for attempt in &failed {
-        eprintln!("{:.3} {}: {}", attempt.seconds, attempt.number, attempt.error);
+        eprintln!(
+            "{:.3} {}: {}",
+            attempt.seconds, attempt.number, attempt.error
+        );
     }
     let answered = attempts.iter().filter(|attempt| attempt.error.is_empty());
-    let gaps = answered.clone().zip(answered.clone().skip(1)).map(|(one, next)| next.seconds - one.seconds);
+    let gaps = answered
+        .clone()
+        .zip(answered.clone().skip(1))
+        .map(|(one, next)| next.seconds - one.seconds);
     eprintln!(
         "{} writes, {} failed, longest gap {:.1} s",
         attempts.len(),
         failed.len(),
         gaps.fold(0.0, f64::max)
     );
-    let lost: Vec<u32> =
-        answered.map(|attempt| attempt.number).filter(|number| !numbers.contains(number)).collect();
+    let lost: Vec<u32> = answered
+        .map(|attempt| attempt.number)
+        .filter(|number| !numbers.contains(number))
+        .collect();
     assert!(lost.is_empty(), "acknowledged, but not there: {lost:?}");
     let refused: Vec<f64> = failed
         .iter()
@@ -265,7 +343,11 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         .map(|attempt| attempt.seconds)
         .collect();
     if let (Some(first), Some(last)) = (refused.first(), refused.last()) {
-        assert!(last - first < NOTICED.as_secs_f64(), "a replica got writes for {:.1} s", last - first);
+        assert!(
+            last - first < NOTICED.as_secs_f64(),
+            "a replica got writes for {:.1} s",
+            last - first
+        );
     }
     // PostgreSQL keeps the session at the former replica, so its end comes from chinthe.
     session.read_to_end(&mut Vec::new())?;

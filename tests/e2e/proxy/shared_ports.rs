@@ -16,22 +16,27 @@ use crate::support::reload::{change, with};
 use crate::support::scene::{self, PATIENCE, POST, VIP, has_vip};
 
 pub(super) const TESTS: &[Test] =
-    &[test_fn!(the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes)
-        .rewrites_packets()];
+    &[
+        test_fn!(the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes)
+            .rewrites_packets(),
+    ];
 
 const PORT: u16 = 6443;
 
-/// Starts a backend for TCP and UDP that answers each byte with the last character of the node's name.
+/// Starts a backend for TCP and UDP that answers each byte with the last character of the node's
+/// name.
 fn serve(node: &Node) -> io::Result<()> {
     let any = (Ipv6Addr::UNSPECIFIED, PORT);
-    let (listener, socket) =
-        node.machine().namespace().within(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)))?;
+    let (listener, socket) = node
+        .machine()
+        .namespace()
+        .within(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)))?;
     let name = [node.name().as_bytes()[2]];
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            thread::spawn(
-                move || while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&name).is_ok() {},
-            );
+            thread::spawn(move || {
+                while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&name).is_ok() {}
+            });
         }
     });
     thread::spawn(move || {
@@ -44,10 +49,14 @@ fn serve(node: &Node) -> io::Result<()> {
 
 fn ask(mut stream: &TcpStream) -> io::Result<u8> {
     let mut answer = [0];
-    stream.write_all(b"?").and_then(|()| stream.read_exact(&mut answer)).map(|()| answer[0])
+    stream
+        .write_all(b"?")
+        .and_then(|()| stream.read_exact(&mut answer))
+        .map(|()| answer[0])
 }
 
-/// Waits until clients on a machine reach both backends through each address of the VIP, with each protocol.
+/// Waits until clients on a machine reach both backends through each address of the VIP, with each
+/// protocol.
 fn await_both(lab: &Lab, machine: &str) -> Outcome {
     let (namespace, timeout) = (lab.machine(machine)?.namespace(), Duration::from_secs(1));
     let by_tcp = |to: SocketAddr| {
@@ -57,14 +66,27 @@ fn await_both(lab: &Lab, machine: &str) -> Outcome {
     };
     let by_udp = |to: SocketAddr| {
         let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-        socket.connect(to).and_then(|()| socket.set_read_timeout(Some(timeout)))?;
+        socket
+            .connect(to)
+            .and_then(|()| socket.set_read_timeout(Some(timeout)))?;
         let mut answer = [0];
-        socket.send(b"?").and_then(|_| socket.recv(&mut answer)).map(|_| answer[0])
+        socket
+            .send(b"?")
+            .and_then(|_| socket.recv(&mut answer))
+            .map(|_| answer[0])
     };
     for to in [(VIP, PORT).into(), (TARGET_IPV6, PORT).into()] {
         for is_tcp in [true, false] {
-            let answers = || (0..4).map(|_| if is_tcp { by_tcp(to) } else { by_udp(to) }).collect();
-            let has_both = || namespace.within(answers).is_ok_and(|seen: BTreeSet<u8>| seen.len() == 2);
+            let answers = || {
+                (0..4)
+                    .map(|_| if is_tcp { by_tcp(to) } else { by_udp(to) })
+                    .collect()
+            };
+            let has_both = || {
+                namespace
+                    .within(answers)
+                    .is_ok_and(|seen: BTreeSet<u8>| seen.len() == 2)
+            };
             lab.wait_for(
                 &format!("both backends at {to} from {machine}, TCP: {is_tcp}"),
                 PATIENCE,
@@ -82,8 +104,11 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
         return Ok(());
     }
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
-    let cluster =
-        with(cluster, "address = \"192.168.56.69\"", &format!("addresses = ['{VIP}', '{TARGET_IPV6}']"));
+    let cluster = with(
+        cluster,
+        "address = \"192.168.56.69\"",
+        &format!("addresses = ['{VIP}', '{TARGET_IPV6}']"),
+    );
     let service = |protocol| {
         format!(
             "[[service]]\nname = '{protocol}'\nprotocol = '{protocol}'\nlisten = ['{VIP}:{PORT}', '[::]:{PORT}']\n\
@@ -91,13 +116,20 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
              backend = [{{ name = 'a', address = '192.168.56.21:{PORT}' }}, {{ name = 'b', address = '192.168.56.22:{PORT}' }}]\n"
         )
     };
-    let lab = scene::post(sandbox).config(ConfigSource::Text(cluster.clone() + &service("tcp"))).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(cluster.clone() + &service("tcp")))
+        .start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || scene::holder(ha2).as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        scene::holder(ha2).as_deref() == Some("ha1")
+    })?;
     // Each backend starts after the TCP service, and before the UDP service.
     for node in [ha1, ha2] {
         serve(node)?;
-        change(node, &[cluster.clone(), service("tcp"), service("udp")].concat())?;
+        change(
+            node,
+            &[cluster.clone(), service("tcp"), service("udp")].concat(),
+        )?;
     }
     await_both(&lab, "client")?;
     await_both(&lab, "ha1")?;
@@ -110,16 +142,29 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
     ha1.command().arg("upgrade").succeed()?;
     await_both(&lab, "client")?;
 
-    let stream = lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, PORT)))?;
+    let stream = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((VIP, PORT)))?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let backend = ask(&stream)?;
     tell(&lab, &["move", "vi_1", "ha2"])?;
     lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
     await_both(&lab, "client")?;
-    assert_eq!(ask(&stream)?, backend, "the connection continues on the old holder");
+    assert_eq!(
+        ask(&stream)?,
+        backend,
+        "the connection continues on the old holder"
+    );
     drop(stream);
     ha1.terminate()?;
     ha1.wait_exit(PATIENCE)?;
-    assert!(!ha1.machine().command("nft").args(["list", "tables"]).succeed()?.contains("chinthe"));
+    assert!(
+        !ha1.machine()
+            .command("nft")
+            .args(["list", "tables"])
+            .succeed()?
+            .contains("chinthe")
+    );
     Ok(())
 }

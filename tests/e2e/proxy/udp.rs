@@ -1,4 +1,5 @@
-//! UDP services of the proxy. Clients and backends use the node's loopback interface, which has many addresses.
+//! UDP services of the proxy. Clients and backends use the node's loopback interface, which has
+//! many addresses.
 
 use std::error::Error;
 use std::io;
@@ -37,7 +38,10 @@ fn lab(sandbox: Sandbox, options: &str) -> Result<Lab, Box<dyn Error>> {
          [[service.backend]]\nname = \"two\"\naddress = \"127.0.0.1:5302\"\n"
     );
     let lab = Lab::builder(sandbox).program(CHINTHE).nodes(1).backends(1);
-    Ok(lab.config(ConfigSource::Text(config)).without_daemons().start()?)
+    Ok(lab
+        .config(ConfigSource::Text(config))
+        .without_daemons()
+        .start()?)
 }
 
 fn start(lab: &Lab, node: &Node) -> Outcome {
@@ -47,8 +51,10 @@ fn start(lab: &Lab, node: &Node) -> Outcome {
 
 /// Starts a backend that returns each datagram behind its own number, until the result is set.
 fn serve(node: &Node, number: u8) -> io::Result<Arc<AtomicBool>> {
-    let socket =
-        node.machine().namespace().within(|| UdpSocket::bind(("127.0.0.1", 5300 + u16::from(number))))?;
+    let socket = node
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind(("127.0.0.1", 5300 + u16::from(number))))?;
     let switch = Arc::new(AtomicBool::new(false));
     let is_silent = Arc::clone(&switch);
     thread::spawn(move || {
@@ -65,8 +71,15 @@ fn serve(node: &Node, number: u8) -> io::Result<Arc<AtomicBool>> {
 /// A connected socket receives only answers from the address that it sends to.
 fn client(node: &Node, to: impl Into<SocketAddr>) -> io::Result<UdpSocket> {
     let to = to.into();
-    let own: IpAddr = if to.is_ipv4() { [127, 0, 0, 1].into() } else { Ipv6Addr::LOCALHOST.into() };
-    let socket = node.machine().namespace().within(|| UdpSocket::bind((own, 0)))?;
+    let own: IpAddr = if to.is_ipv4() {
+        [127, 0, 0, 1].into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    };
+    let socket = node
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind((own, 0)))?;
     socket.connect(to)?;
     socket.set_read_timeout(Some(PATIENCE))?;
     Ok(socket)
@@ -97,7 +110,10 @@ fn all_replies_to_one_query_arrive_in_order(sandbox: Sandbox) -> Outcome {
     const REPLIES: u8 = 100;
     let lab = lab(sandbox, "balance = 'first'\ncheck = { type = 'none' }")?;
     let node = lab.node("ha1")?;
-    let backend = node.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5301"))?;
+    let backend = node
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind("127.0.0.1:5301"))?;
     start(&lab, node)?;
     let client = client(node, ([127, 0, 0, 1], 53))?;
     client.send(b"query")?;
@@ -125,9 +141,15 @@ fn each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions
     let ipv6: Ipv6Addr = "2001:db8:53::1".parse()?;
     node.machine().add_address(ipv6, 128)?;
     let ipv4 = (1..100).map(|host| client(node, ([127, 0, 1, host], 53 + u16::from(host % 2))));
-    let clients = ipv4.chain([client(node, (ipv6, 53))]).collect::<io::Result<Vec<_>>>()?;
+    let clients = ipv4
+        .chain([client(node, (ipv6, 53))])
+        .collect::<io::Result<Vec<_>>>()?;
     let backends = exchange(&clients, "first")?;
-    assert_eq!(backends.iter().sum::<u8>(), 50 + 2 * 50, "each backend has half of the sessions");
+    assert_eq!(
+        backends.iter().sum::<u8>(),
+        50 + 2 * 50,
+        "each backend has half of the sessions"
+    );
     for round in 0..10 {
         assert_eq!(exchange(&clients, &round.to_string())?, backends);
     }
@@ -139,13 +161,17 @@ fn each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions
     wait_for_metric(&lab, "chinthe_backend_connections_total", 150)
 }
 
-fn a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens(sandbox: Sandbox) -> Outcome {
+fn a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens(
+    sandbox: Sandbox,
+) -> Outcome {
     let options = "check = { type = \"none\", interval = \"100ms\" }\ntimeout = { client = \"2s\" }\nlog = \"connections\"";
     let lab = lab(sandbox, options)?;
     let node = lab.node("ha1")?;
     serve(node, 2)?;
     start(&lab, node)?;
-    let clients = (0..4).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    let clients = (0..4)
+        .map(|_| client(node, ([127, 0, 0, 1], 53)))
+        .collect::<io::Result<Vec<_>>>()?;
     assert_eq!(exchange(&clients, "x")?, [2; 4]);
     wait_for_metric(&lab, "chinthe_backend_up", 1)?;
     wait_for_metric(&lab, "chinthe_backend_connections_active", 0)?;
@@ -158,36 +184,55 @@ fn a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens(sandbo
 /// Starts the node with one worker, which then has all sessions, and with both backends.
 fn start_one_worker(lab: &Lab, more: &str) -> Outcome {
     let node = lab.node("ha1")?;
-    fs::write(node.config(), with(&file(node)?, "workers = 3", "workers = 1") + more)?;
+    fs::write(
+        node.config(),
+        with(&file(node)?, "workers = 3", "workers = 1") + more,
+    )?;
     serve(node, 1)?;
     serve(node, 2)?;
     start(lab, node)
 }
 
 fn at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest(sandbox: Sandbox) -> Outcome {
-    let options = "check = { type = 'none' }\nmax_connections = 3\nlog = 'connections'\ndeny = ['127.0.0.9']";
+    let options =
+        "check = { type = 'none' }\nmax_connections = 3\nlog = 'connections'\ndeny = ['127.0.0.9']";
     let lab = lab(sandbox, options)?;
     start_one_worker(&lab, "")?;
     let node = lab.node("ha1")?;
-    let clients = (0..4).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    let clients = (0..4)
+        .map(|_| client(node, ([127, 0, 0, 1], 53)))
+        .collect::<io::Result<Vec<_>>>()?;
     for index in [0, 1, 2, 0] {
         exchange(&clients[index..=index], "x")?;
     }
-    node.machine().namespace().within(|| UdpSocket::bind("127.0.0.9:0")?.send_to(b"x", "127.0.0.1:53"))?;
+    node.machine()
+        .namespace()
+        .within(|| UdpSocket::bind("127.0.0.9:0")?.send_to(b"x", "127.0.0.1:53"))?;
     exchange(&clients[3..], "x")?;
     lab.wait_for("the log", PATIENCE, || node.log_text().contains("evicted"))?;
     let log = node.log_text();
-    let evicted: Vec<&str> = log.lines().filter(|line| line.contains("evicted")).collect();
-    assert!(evicted.len() == 1 && evicted[0].contains(&clients[1].local_addr()?.to_string()), "{evicted:?}");
+    let evicted: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("evicted"))
+        .collect();
+    assert!(
+        evicted.len() == 1 && evicted[0].contains(&clients[1].local_addr()?.to_string()),
+        "{evicted:?}"
+    );
     wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 1)?;
     wait_for_metric(&lab, "chinthe_service_connections_active", 3)
 }
 
-fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(sandbox: Sandbox) -> Outcome {
+fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(
+    sandbox: Sandbox,
+) -> Outcome {
     let lab = lab(sandbox, "check = { type = \"udp\" }")?;
     let node = lab.node("ha1")?;
-    let clients =
-        |port| (0..150).map(|_| client(node, ([127, 0, 0, 1], port))).collect::<io::Result<Vec<_>>>();
+    let clients = |port| {
+        (0..150)
+            .map(|_| client(node, ([127, 0, 0, 1], port)))
+            .collect::<io::Result<Vec<_>>>()
+    };
     let (dns, ntp) = (clients(53)?, clients(123)?);
     let namespace = node.machine().namespace();
     namespace.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20039"))?;
@@ -196,10 +241,21 @@ fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(sandb
     start_one_worker(&lab, second)?;
     // 30 of the 40 ports are for sessions.
     for (clients, sessions_of_ntp) in [(&ntp[..5], 5.0), (&dns, 5.0), (&ntp, 15.0)] {
-        clients.chunks(1).try_for_each(|one| exchange(one, "x").map(drop))?;
+        clients
+            .chunks(1)
+            .try_for_each(|one| exchange(one, "x").map(drop))?;
         wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 0)?;
-        let active = || sum(node, "chinthe_service_connections_active", &["service=\"ntp\""]).ok();
-        lab.wait_for("the sessions of ntp", PATIENCE, || active() == Some(sessions_of_ntp))?;
+        let active = || {
+            sum(
+                node,
+                "chinthe_service_connections_active",
+                &["service=\"ntp\""],
+            )
+            .ok()
+        };
+        lab.wait_for("the sessions of ntp", PATIENCE, || {
+            active() == Some(sessions_of_ntp)
+        })?;
     }
     wait_for_metric(&lab, "chinthe_service_connections_active", 30)?;
     namespace.within(|| UdpSocket::bind("0.0.0.0:0"))?;
@@ -207,10 +263,17 @@ fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(sandb
 }
 
 fn a_datagram_waits_for_the_first_check_of_its_backend(sandbox: Sandbox) -> Outcome {
-    let check = "check = { type = 'udp', steps = [{ send = 'up?' }, { expect = 'up' }], timeout = '30s' }";
-    let lab = lab(sandbox, &format!("balance = 'first'\ntimeout = {{ queue = '30s' }}\n{check}"))?;
+    let check =
+        "check = { type = 'udp', steps = [{ send = 'up?' }, { expect = 'up' }], timeout = '30s' }";
+    let lab = lab(
+        sandbox,
+        &format!("balance = 'first'\ntimeout = {{ queue = '30s' }}\n{check}"),
+    )?;
     let node = lab.node("ha1")?;
-    let first = node.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5301"))?;
+    let first = node
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind("127.0.0.1:5301"))?;
     first.set_read_timeout(Some(PATIENCE))?;
     serve(node, 2)?;
     node.start()?;
@@ -229,15 +292,25 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'one', address = '192.168.56.11:53' }]";
-    let lab = scene::post(sandbox).config(ConfigSource::Text([cluster, service].concat())).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text([cluster, service].concat()))
+        .start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || scene::holder(ha2).as_deref() == Some("ha1"))?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+        scene::holder(ha2).as_deref() == Some("ha1")
+    })?;
     let bind = |machine| {
-        Ok::<_, Box<dyn Error>>(lab.machine(machine)?.namespace().within(|| UdpSocket::bind("0.0.0.0:53"))?)
+        Ok::<_, Box<dyn Error>>(
+            lab.machine(machine)?
+                .namespace()
+                .within(|| UdpSocket::bind("0.0.0.0:53"))?,
+        )
     };
     let (server, client) = (bind("web1")?, bind("client")?);
     client.connect((VIP, 53))?;
-    [&server, &client].into_iter().try_for_each(|socket| socket.set_read_timeout(Some(PATIENCE)))?;
+    [&server, &client]
+        .into_iter()
+        .try_for_each(|socket| socket.set_read_timeout(Some(PATIENCE)))?;
     let answer_after = |change: &dyn Fn() -> Outcome| -> Outcome {
         client.send(b"question")?;
         let (_, session) = server.recv_from(&mut [0; 9])?;
@@ -248,11 +321,17 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     };
     answer_after(&|| {
         tell(&lab, &["move", "vi_1", "ha2"])?;
-        let kept = || ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}").ok().flatten();
+        let kept = || {
+            ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")
+                .ok()
+                .flatten()
+        };
         Ok(lab.wait_for("ha1 to count the session", PATIENCE, || kept() == Some(1.0))?)
     })?;
     answer_after(&|| Ok(ha2.command().arg("upgrade").succeed().map(drop)?))?;
-    Ok(lab.wait_for("the old daemon's end", PATIENCE, || ha2.processes("daemon").len() == 1)?)
+    Ok(lab.wait_for("the old daemon's end", PATIENCE, || {
+        ha2.processes("daemon").len() == 1
+    })?)
 }
 
 fn a_refused_reload_of_the_cluster_costs_no_datagram(sandbox: Sandbox) -> Outcome {
@@ -261,14 +340,17 @@ fn a_refused_reload_of_the_cluster_costs_no_datagram(sandbox: Sandbox) -> Outcom
     serve(node, 1)?;
     serve(node, 2)?;
     // This node's check succeeds, but the other node is missing.
-    let config = fs::read_to_string(node.config())?.replace("seeds = []", "seeds = ['192.168.56.22']");
+    let config =
+        fs::read_to_string(node.config())?.replace("seeds = []", "seeds = ['192.168.56.22']");
     fs::write(node.config(), &config)?;
     start(&lab, node)?;
     let clients = [client(node, ([127, 0, 0, 1], 53))?];
     for workers in ["workers = 3", "workers = 2"] {
         fs::write(
             node.config(),
-            config.replace("0.0.0.0:53", "127.0.0.1:53").replace("workers = 3", workers),
+            config
+                .replace("0.0.0.0:53", "127.0.0.1:53")
+                .replace("workers = 3", workers),
         )?;
         let mut reload = node.command().args(["reload", "--cluster"]).spawn()?;
         while reload.try_wait()?.is_none() {
@@ -291,20 +373,23 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     fs::write(node.config(), udp.replace("\"udp\"", "\"tcp\""))?;
     node.reload()?;
     wait_for_metric(&lab, "chinthe_service_connections_active", 0)?;
-    node.machine().namespace().within(|| TcpStream::connect("127.0.0.1:54"))?;
+    node.machine()
+        .namespace()
+        .within(|| TcpStream::connect("127.0.0.1:54"))?;
     fs::write(node.config(), udp)?;
     node.reload()?;
     clients[0].set_read_timeout(Some(Duration::from_millis(100)))?;
     Ok(lab.wait_for("an answer", PATIENCE, || exchange(&clients, "x").is_ok())?)
 }
 
-/// The clients are outside of the nodes here. They ask the next holder in the opposite order, so round robin would
-/// give each one the other backend.
+/// The clients are outside of the nodes here. They ask the next holder in the opposite order, so
+/// round robin would give each one the other backend.
 fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'game'\nlisten = ['0.0.0.0:5300']\nprotocol = 'udp'\nbalance = 'source'\n\
                    check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:5300' }, \
                    { name = 'web2', address = '192.168.56.12:5300' }]\n";
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene =
+        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
     for number in [1, 2] {
         let backend = scene.lab.machine(&format!("web{number}"))?.namespace();
         let socket = backend.within(|| UdpSocket::bind("0.0.0.0:5300"))?;
@@ -318,7 +403,11 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
     for host in 151..171 {
         let address = IpAddr::from([192, 168, 56, host]);
         machine.add_address(address, 24)?;
-        clients.push(machine.namespace().within(|| UdpSocket::bind((address, 0)))?);
+        clients.push(
+            machine
+                .namespace()
+                .within(|| UdpSocket::bind((address, 0)))?,
+        );
     }
     let backend_of = |client: &UdpSocket| {
         let mut reply = [0];
@@ -326,10 +415,17 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
         client.send_to(b"?", (VIP, 5300))?;
         client.recv(&mut reply).map(|_| reply[0])
     };
-    let before = clients.iter().map(backend_of).collect::<io::Result<Vec<u8>>>()?;
+    let before = clients
+        .iter()
+        .map(backend_of)
+        .collect::<io::Result<Vec<u8>>>()?;
     assert!(before.contains(&1) && before.contains(&2), "{before:?}");
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    let mut after = clients.iter().rev().map(backend_of).collect::<io::Result<Vec<u8>>>()?;
+    let mut after = clients
+        .iter()
+        .rev()
+        .map(backend_of)
+        .collect::<io::Result<Vec<u8>>>()?;
     after.reverse();
     assert_eq!(after, before);
     Ok(())

@@ -1,5 +1,5 @@
-//! A database behind haproxy, and behind the import of the same file. Clients write a counter through the VIP
-//! while the primary refuses connections, restarts, and loses its power.
+//! A database behind haproxy, and behind the import of the same file. Clients write a counter
+//! through the VIP while the primary refuses connections, restarts, and loses its power.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader};
@@ -53,7 +53,10 @@ pub(super) struct Database<'d> {
 
 impl Database<'_> {
     fn haproxy_file(&self, port: u16) -> String {
-        format!("{DEFAULTS}listen imported\n  bind *:{port}\n{}", self.section)
+        format!(
+            "{DEFAULTS}listen imported\n  bind *:{port}\n{}",
+            self.section
+        )
     }
 
     /// Adds the import of haproxy's file to the recipe's services, and starts the nodes.
@@ -67,8 +70,13 @@ impl Database<'_> {
             .arg(&output)
             .succeed()?;
         let imported = fs::read_to_string(output)?;
-        let (_, service) = imported.split_once("[[service]]").ok_or("the import has no service")?;
-        let config = format!("{}\n[[service]]{service}", fs::read_to_string(lab.nodes()[0].config())?);
+        let (_, service) = imported
+            .split_once("[[service]]")
+            .ok_or("the import has no service")?;
+        let config = format!(
+            "{}\n[[service]]{service}",
+            fs::read_to_string(lab.nodes()[0].config())?
+        );
         for node in lab.nodes() {
             fs::write(node.config(), &config)?;
             node.start()?;
@@ -77,7 +85,10 @@ impl Database<'_> {
     }
 
     fn script(&self, port: u16, statements: &str) -> String {
-        format!("echo \"{statements}\" | {}", (self.client)(&VIP.to_string(), port))
+        format!(
+            "echo \"{statements}\" | {}",
+            (self.client)(&VIP.to_string(), port)
+        )
     }
 
     fn command(&self, lab: &Lab, port: u16, statements: &str) -> Result<Command, Box<dyn Error>> {
@@ -87,10 +98,21 @@ impl Database<'_> {
     }
 
     /// Opens a session that waits for its server. The thread returns when the session has ended.
-    fn open_session(&self, lab: &Lab, port: u16) -> Result<thread::JoinHandle<Instant>, Box<dyn Error>> {
+    fn open_session(
+        &self,
+        lab: &Lab,
+        port: u16,
+    ) -> Result<thread::JoinHandle<Instant>, Box<dyn Error>> {
         wait_for("a session", || {
-            let mut command = self.command(lab, port, &format!("SELECT 1;\nSELECT {}(110);", self.sleep))?;
-            let mut session = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+            let mut command = self.command(
+                lab,
+                port,
+                &format!("SELECT 1;\nSELECT {}(110);", self.sleep),
+            )?;
+            let mut session = command
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null())
+                .spawn()?;
             let mut lines = BufReader::new(session.stdout.take().ok_or("no output")?).lines();
             lines.next().ok_or("no answer")??;
             Ok(thread::spawn(move || {
@@ -100,11 +122,11 @@ impl Database<'_> {
         })
     }
 
-    /// Causes the three faults on `primary`. `holder` has the VIP and haproxy. `restart` returns when the
-    /// server is back.
+    /// Causes the three faults on `primary`. `holder` has the VIP and haproxy. `restart` returns
+    /// when the server is back.
     ///
-    /// Returns the servers in the order of their writes. Two that accept writes at the same time appear again
-    /// and again.
+    /// Returns the servers in the order of their writes. Two that accept writes at the same time
+    /// appear again and again.
     pub(super) fn work_through_faults(
         &self,
         lab: &Lab,
@@ -115,42 +137,79 @@ impl Database<'_> {
         let file = holder.machine().run_folder().join("haproxy.cfg");
         fs::write(&file, self.haproxy_file(HAPROXY_PORT))?;
         host::open(holder, &[format!("tcp dport {HAPROXY_PORT}")])?;
-        serve(lab, holder, "haproxy", holder.machine().command("haproxy").args(["-db", "-f"]).arg(file))?;
-        wait_for("the table", || Ok(self.command(lab, OUR_PORT, self.table)?.succeed()?))?;
+        serve(
+            lab,
+            holder,
+            "haproxy",
+            holder
+                .machine()
+                .command("haproxy")
+                .args(["-db", "-f"])
+                .arg(file),
+        )?;
+        wait_for("the table", || {
+            Ok(self.command(lab, OUR_PORT, self.table)?.succeed()?)
+        })?;
         // Each session writes for 1.5 s, so one at a wrong server writes between the others.
         let Self { server, sleep, .. } = self;
-        let write =
-            format!("INSERT INTO writes (n, server) VALUES ($NUMBER, {server}); SELECT {sleep}(0.3);\n");
+        let write = format!(
+            "INSERT INTO writes (n, server) VALUES ($NUMBER, {server}); SELECT {sleep}(0.3);\n"
+        );
         let statements = format!("{}SELECT {server};", write.repeat(5));
-        let script =
-            format!("answers=$({}) && echo \"$answers\" | tail -n 1", self.script(OUR_PORT, &statements));
+        let script = format!(
+            "answers=$({}) && echo \"$answers\" | tail -n 1",
+            self.script(OUR_PORT, &statements)
+        );
         let writer = Client::start(lab, "writer", &script)?;
 
         work_through(&[&writer], "the primary refuses for 1 s", || {
-            let rule = format!("tcp dport {} tcp flags syn reject with tcp reset", self.port);
-            let chain = format!("chain refusals {{ type filter hook input priority -10; {rule}; }}");
-            primary.machine().command("nft").arg(format!("table inet fault {{ {chain}; }}")).succeed()?;
+            let rule = format!(
+                "tcp dport {} tcp flags syn reject with tcp reset",
+                self.port
+            );
+            let chain =
+                format!("chain refusals {{ type filter hook input priority -10; {rule}; }}");
+            primary
+                .machine()
+                .command("nft")
+                .arg(format!("table inet fault {{ {chain}; }}"))
+                .succeed()?;
             thread::park_timeout(Duration::from_secs(1));
             accept_packets(primary.machine())
         })?;
         work_through(&[&writer], "the primary restarts", || restart(&writer))?;
 
-        let is_up = || Ok(self.command(lab, HAPROXY_PORT, &format!("SELECT {server};"))?.succeed()?);
+        let is_up = || {
+            Ok(self
+                .command(lab, HAPROXY_PORT, &format!("SELECT {server};"))?
+                .succeed()?)
+        };
         let address = primary.machine().address().to_string();
         writer.await_answers([address.clone()])?;
         wait_for("haproxy to use the primary", || {
-            is_up().and_then(|used: String| (used.trim() == address).then_some(()).ok_or(used.into()))
+            is_up()
+                .and_then(|used: String| (used.trim() == address).then_some(()).ok_or(used.into()))
         })?;
-        let sessions = [self.open_session(lab, OUR_PORT)?, self.open_session(lab, HAPROXY_PORT)?];
+        let sessions = [
+            self.open_session(lab, OUR_PORT)?,
+            self.open_session(lab, HAPROXY_PORT)?,
+        ];
         let began = Instant::now();
-        work_through(&[&writer], "the primary loses its power", || Ok(primary.power_off()?))?;
-        let [ours, theirs] = sessions.map(|session| session.join().expect("the thread only waits") - began);
-        println!("a session to the dead primary ends after {ours:.1?}, with haproxy after {theirs:.1?}");
+        work_through(&[&writer], "the primary loses its power", || {
+            Ok(primary.power_off()?)
+        })?;
+        let [ours, theirs] =
+            sessions.map(|session| session.join().expect("the thread only waits") - began);
+        println!(
+            "a session to the dead primary ends after {ours:.1?}, with haproxy after {theirs:.1?}"
+        );
         assert!(ours <= theirs + INTERVAL);
 
         let read = |statement| Ok(self.command(lab, OUR_PORT, statement)?.succeed()?);
         writer.assert_nothing_lost(|| read("SELECT n FROM writes;"))?;
-        let servers = wait_for("the writers", || read("SELECT server FROM writes ORDER BY at;"))?;
+        let servers = wait_for("the writers", || {
+            read("SELECT server FROM writes ORDER BY at;")
+        })?;
         let mut servers: Vec<String> = servers.lines().map(str::to_owned).collect();
         servers.dedup();
         println!("the writers, in their order: {servers:?}");

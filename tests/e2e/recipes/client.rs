@@ -12,7 +12,8 @@ use chinthe_lab::Lab;
 use super::wait_for;
 use crate::support::harness::Outcome;
 
-/// The time from the start of one request to the start of the next. A request doesn't wait for earlier ones.
+/// The time from the start of one request to the start of the next. A request doesn't wait for
+/// earlier ones.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// A request is ended after this many seconds.
@@ -45,17 +46,36 @@ fn lock(requests: &Mutex<Vec<Request>>) -> MutexGuard<'_, Vec<Request>> {
 }
 
 impl Client {
-    /// Starts a client. Each request runs `script` with its number in `$NUMBER`, and has succeeded if the exit status is 0.
-    pub(super) fn start(lab: &Lab, name: &'static str, script: &str) -> Result<Self, Box<dyn Error>> {
+    /// Starts a client. Each request runs `script` with its number in `$NUMBER`, and has succeeded
+    /// if the exit status is 0.
+    pub(super) fn start(
+        lab: &Lab,
+        name: &'static str,
+        script: &str,
+    ) -> Result<Self, Box<dyn Error>> {
         let mut command = lab.machine("client")?.command("timeout");
-        command.args([TIMEOUT, "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let client = Self { name, requests: Arc::default() };
+        command
+            .args([TIMEOUT, "sh", "-c", script])
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let client = Self {
+            name,
+            requests: Arc::default(),
+        };
         let weak = Arc::downgrade(&client.requests);
         thread::spawn(move || {
             for number in 0_usize.. {
-                let Some(requests) = weak.upgrade() else { break };
-                lock(&requests).push(Request { began: Instant::now(), result: None });
-                let (child, weak) = (command.env("NUMBER", number.to_string()).spawn(), weak.clone());
+                let Some(requests) = weak.upgrade() else {
+                    break;
+                };
+                lock(&requests).push(Request {
+                    began: Instant::now(),
+                    result: None,
+                });
+                let (child, weak) = (
+                    command.env("NUMBER", number.to_string()).spawn(),
+                    weak.clone(),
+                );
                 drop(requests);
                 thread::spawn(move || {
                     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -75,18 +95,25 @@ impl Client {
         Ok(client)
     }
 
-    /// Waits for a row of new requests that succeed, and for the end of all earlier ones. Returns the different answers in the row.
+    /// Waits for a row of new requests that succeed, and for the end of all earlier ones. Returns
+    /// the different answers in the row.
     fn await_served(&self) -> Result<BTreeSet<String>, Box<dyn Error>> {
         let first = lock(&self.requests).len();
         wait_for(&format!("the client `{}` to be served", self.name), || {
             let requests = lock(&self.requests);
-            let ended = requests.iter().take_while(|request| request.result.is_some()).count();
+            let ended = requests
+                .iter()
+                .take_while(|request| request.result.is_some())
+                .count();
             let row = requests[..ended].iter().skip(first).rev().take(IN_A_ROW);
             let answers: Vec<String> = row.map_while(Request::answer).cloned().collect();
             if answers.len() == IN_A_ROW {
                 return Ok(answers.into_iter().collect());
             }
-            let error = requests.iter().rev().find_map(|request| request.result.as_ref()?.1.clone().err());
+            let error = requests
+                .iter()
+                .rev()
+                .find_map(|request| request.result.as_ref()?.1.clone().err());
             Err(error.unwrap_or_default().into())
         })
     }
@@ -96,17 +123,22 @@ impl Client {
         let expected = BTreeSet::from(expected);
         wait_for(&format!("the answers {expected:?}"), || {
             let answers = self.await_served()?;
-            (answers == expected).then_some(()).ok_or(format!("they are {answers:?}").into())
+            (answers == expected)
+                .then_some(())
+                .ok_or(format!("they are {answers:?}").into())
         })
     }
 
     /// The numbers of the requests that have succeeded.
     fn acknowledged(&self) -> Vec<usize> {
         let requests = lock(&self.requests);
-        (0..requests.len()).filter(|number| requests[*number].answer().is_some()).collect()
+        (0..requests.len())
+            .filter(|number| requests[*number].answer().is_some())
+            .collect()
     }
 
-    /// Checks that the number of each request that has succeeded is among the lines that `read` returns.
+    /// Checks that the number of each request that has succeeded is among the lines that `read`
+    /// returns.
     pub(super) fn assert_nothing_lost(
         &self,
         read: impl FnMut() -> Result<String, Box<dyn Error>>,
@@ -114,7 +146,10 @@ impl Client {
         let acknowledged = self.acknowledged();
         let stored = wait_for("the stored numbers", read)?;
         let stored: BTreeSet<usize> = stored.lines().map(str::parse).collect::<Result<_, _>>()?;
-        let lost: Vec<&usize> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
+        let lost: Vec<&usize> = acknowledged
+            .iter()
+            .filter(|number| !stored.contains(number))
+            .collect();
         assert!(lost.is_empty(), "acknowledged, but not stored: {lost:?}");
         Ok(())
     }
@@ -122,29 +157,49 @@ impl Client {
     /// Prints the longest time without an answer since `began`, and the failed requests.
     fn report(&self, fault: &str, began: Instant) {
         let requests = lock(&self.requests);
-        let ended = || requests.iter().filter_map(|request| Some((request.began, request.result.as_ref()?)));
-        let mut answers: Vec<Instant> =
-            ended().filter(|(_, (_, result))| result.is_ok()).map(|(_, (at, _))| *at).collect();
+        let ended = || {
+            requests
+                .iter()
+                .filter_map(|request| Some((request.began, request.result.as_ref()?)))
+        };
+        let mut answers: Vec<Instant> = ended()
+            .filter(|(_, (_, result))| result.is_ok())
+            .map(|(_, (at, _))| *at)
+            .collect();
         answers.sort();
-        let gaps = answers.windows(2).filter(|pair| pair[1] > began).map(|pair| pair[1] - pair[0]);
-        let failed: Vec<Instant> =
-            ended().filter(|(_, (at, result))| *at > began && result.is_err()).map(|(at, _)| at).collect();
+        let gaps = answers
+            .windows(2)
+            .filter(|pair| pair[1] > began)
+            .map(|pair| pair[1] - pair[0]);
+        let failed: Vec<Instant> = ended()
+            .filter(|(_, (at, result))| *at > began && result.is_err())
+            .map(|(at, _)| at)
+            .collect();
         println!(
             "{fault}, client `{}`: {:.1} s without an answer, {} failed requests, the last one after {:.1} s",
             self.name,
             gaps.max().unwrap_or_default().as_secs_f64(),
             failed.len(),
-            failed.last().map_or(0.0, |last| last.duration_since(began).as_secs_f64()),
+            failed
+                .last()
+                .map_or(0.0, |last| last.duration_since(began).as_secs_f64()),
         );
         let mut results = ended().filter(|(_, (at, _))| *at > began);
         if let Some(error) = results.find_map(|(_, (_, result))| result.as_ref().err()) {
-            println!("  the first error: {}", error.lines().next().unwrap_or_default());
+            println!(
+                "  the first error: {}",
+                error.lines().next().unwrap_or_default()
+            );
         }
     }
 }
 
 /// Causes a fault, waits until all clients are served again, and prints their interruptions.
-pub(super) fn work_through(clients: &[&Client], fault: &str, cause: impl FnOnce() -> Outcome) -> Outcome {
+pub(super) fn work_through(
+    clients: &[&Client],
+    fault: &str,
+    cause: impl FnOnce() -> Outcome,
+) -> Outcome {
     let began = Instant::now();
     cause()?;
     for client in clients {

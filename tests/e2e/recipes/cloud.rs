@@ -1,4 +1,5 @@
-//! The recipe for a floating address, against a simulated provider: a router, and an API that changes its route.
+//! The recipe for a floating address, against a simulated provider: a router, and an API that
+//! changes its route.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -39,7 +40,10 @@ pub(super) fn routes_the_floating_address_to_each_new_holder(sandbox: Sandbox) -
     for (number, node) in (1..).zip(lab.nodes()) {
         install(node.machine(), "cloud/assign-address")?;
         let settings = read("cloud/provider")?
-            .replace("https://api.provider.example", &format!("http://{}:8080", provider.address()))
+            .replace(
+                "https://api.provider.example",
+                &format!("http://{}:8080", provider.address()),
+            )
             .replace("SERVER_ID=1", &format!("SERVER_ID={number}"));
         fs::write(node.machine().run_folder().join("provider"), settings)?;
         node.start()?;
@@ -47,46 +51,78 @@ pub(super) fn routes_the_floating_address_to_each_new_holder(sandbox: Sandbox) -
     let client = Client::start(&lab, "HTTP", &format!("curl -fsS http://{FLOATING}/"))?;
     await_well(&lab)?;
 
-    work_through(&[&client], "a web server stops", || Ok(lab.web("web1")?.stop()?))?;
+    work_through(&[&client], "a web server stops", || {
+        Ok(lab.web("web1")?.stop()?)
+    })?;
     lab.web("web1")?.start()?;
     let holder = await_well(&lab)?;
     work_through(&[&client], "the holder is drained", || {
-        holder.command().args(["drain", "--node", holder.name()]).succeed()?;
+        holder
+            .command()
+            .args(["drain", "--node", holder.name()])
+            .succeed()?;
         Ok(())
     })?;
-    holder.command().args(["ready", "--node", holder.name()]).succeed()?;
+    holder
+        .command()
+        .args(["ready", "--node", holder.name()])
+        .succeed()?;
     let holder = await_well(&lab)?;
-    work_through(&[&client], "the holder loses its power", || Ok(holder.power_off()?))
+    work_through(&[&client], "the holder loses its power", || {
+        Ok(holder.power_off()?)
+    })
 }
 
 /// Makes the provider the gateway of all machines, and starts its API.
 fn start_provider(lab: &Lab, provider: &Machine) -> Outcome {
     host::set(provider, "ipv4/ip_forward", "1")?;
     for interface in ["all", "eth1"] {
-        host::set(provider, &format!("ipv4/conf/{interface}/send_redirects"), "0")?;
+        host::set(
+            provider,
+            &format!("ipv4/conf/{interface}/send_redirects"),
+            "0",
+        )?;
     }
     for machine in lab.machines() {
         machine.command("nft").arg(NETWORK).succeed()?;
         if machine.name() != PROVIDER {
             let gateway = provider.address().to_string();
-            machine.command("ip").args(["route", "add", "default", "via", &gateway]).succeed()?;
+            machine
+                .command("ip")
+                .args(["route", "add", "default", "via", &gateway])
+                .succeed()?;
         }
     }
     let route = |server: &Machine| {
         let mut command = provider.command("ip");
-        command.args(["route", "replace", FLOATING, "via", &server.address().to_string()]);
+        command.args([
+            "route",
+            "replace",
+            FLOATING,
+            "via",
+            &server.address().to_string(),
+        ]);
         command
     };
-    let mut routes: Vec<Command> = lab.nodes().iter().map(|node| route(node.machine())).collect();
-    let listener = provider.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)))?;
+    let mut routes: Vec<Command> = lab
+        .nodes()
+        .iter()
+        .map(|node| route(node.machine()))
+        .collect();
+    let listener = provider
+        .namespace()
+        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)))?;
     thread::spawn(move || {
         for (count, mut caller) in listener.incoming().flatten().enumerate() {
-            let route =
-                requested_server(&caller).ok().and_then(|number| routes.get_mut(number.checked_sub(1)?));
+            let route = requested_server(&caller)
+                .ok()
+                .and_then(|number| routes.get_mut(number.checked_sub(1)?));
             let status = match route {
                 // The first call fails, so no client is served unless chinthe repeats the script.
                 Some(_) if count == 0 => "503 Service Unavailable",
-                Some(route) => route.succeed().map_or("500 Internal Server Error", |_| "201 Created"),
+                Some(route) => route
+                    .succeed()
+                    .map_or("500 Internal Server Error", |_| "201 Created"),
                 None => "400 Bad Request",
             };
             // The caller may have given up.
@@ -99,12 +135,25 @@ fn start_provider(lab: &Lab, provider: &Machine) -> Outcome {
 /// Reads a request to the API. Returns the number of the server that is to get the address.
 fn requested_server(caller: &TcpStream) -> Result<usize, Box<dyn Error>> {
     let mut reader = BufReader::new(caller);
-    let head: Vec<String> =
-        reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: ")).ok_or("no length")?;
+    let head: Vec<String> = reader
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("Content-Length: "))
+        .ok_or("no length")?;
     let body: Value = serde_json::from_reader(reader.take(length.parse()?))?;
-    let required = ["POST /v1/floating_ips/4711/actions/assign HTTP/1.1", "Authorization: Bearer change-me"];
-    if !required.iter().all(|required| head.iter().any(|line| line == required)) {
+    let required = [
+        "POST /v1/floating_ips/4711/actions/assign HTTP/1.1",
+        "Authorization: Bearer change-me",
+    ];
+    if !required
+        .iter()
+        .all(|required| head.iter().any(|line| line == required))
+    {
         return Err("another path or token".into());
     }
     Ok(body["server"].as_u64().ok_or("no server")?.try_into()?)

@@ -14,7 +14,11 @@ pub(super) fn answers_over_udp_and_tcp_through_each_fault(sandbox: Sandbox) -> O
     let start_dnsmasq = |node: &Node| {
         let mut dnsmasq = node.machine().command("dnsmasq");
         // The lab has no other DNS server.
-        dnsmasq.args(["--no-daemon", "--no-resolv", "--conf-file=/run/chinthe/dnsmasq.conf"]);
+        dnsmasq.args([
+            "--no-daemon",
+            "--no-resolv",
+            "--conf-file=/run/chinthe/dnsmasq.conf",
+        ]);
         serve(&lab, node, "dnsmasq", &mut dnsmasq)
     };
     let mut servers = Vec::new();
@@ -25,13 +29,21 @@ pub(super) fn answers_over_udp_and_tcp_through_each_fault(sandbox: Sandbox) -> O
     }
     await_well(&lab)?;
     let query = |option| {
-        format!("dig @192.168.56.69 www.example.test +short +tries=1 +time=2 {option} | grep -x 192.0.2.1")
+        format!(
+            "dig @192.168.56.69 www.example.test +short +tries=1 +time=2 {option} | grep -x 192.0.2.1"
+        )
     };
-    let (udp, tcp) =
-        (Client::start(&lab, "UDP", &query("+notcp"))?, Client::start(&lab, "TCP", &query("+tcp"))?);
+    let (udp, tcp) = (
+        Client::start(&lab, "UDP", &query("+notcp"))?,
+        Client::start(&lab, "TCP", &query("+tcp"))?,
+    );
 
-    work_through(&[&udp, &tcp], "a DNS server is killed", || Ok(servers[0].kill()?))?;
+    work_through(&[&udp, &tcp], "a DNS server is killed", || {
+        Ok(servers[0].kill()?)
+    })?;
     start_dnsmasq(lab.node("ha1")?)?;
     let holder = await_well(&lab)?;
-    work_through(&[&udp, &tcp], "the holder loses its power", || Ok(holder.power_off()?))
+    work_through(&[&udp, &tcp], "the holder loses its power", || {
+        Ok(holder.power_off()?)
+    })
 }

@@ -17,7 +17,8 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::scene::{VIP, holder};
 
-/// In place of the distribution's main file, which includes that of the recipe. One process is easier to kill.
+/// In place of the distribution's main file, which includes that of the recipe. One process is
+/// easier to kill.
 const NGINX: &str = "
 user root;
 daemon off;
@@ -36,25 +37,45 @@ http {
 ";
 
 pub(super) fn with_an_unchanged_haproxy_answers_through_each_fault(sandbox: Sandbox) -> Outcome {
-    test(sandbox, "haproxy", "http/haproxy.cfg", "-db -f /run/chinthe/haproxy.cfg")
+    test(
+        sandbox,
+        "haproxy",
+        "http/haproxy.cfg",
+        "-db -f /run/chinthe/haproxy.cfg",
+    )
 }
 
 pub(super) fn with_an_unchanged_nginx_answers_through_each_fault(sandbox: Sandbox) -> Outcome {
-    test(sandbox, "nginx", "http/nginx.conf", "-p /run/chinthe -c main.conf -e stderr")
+    test(
+        sandbox,
+        "nginx",
+        "http/nginx.conf",
+        "-p /run/chinthe -c main.conf -e stderr",
+    )
 }
 
 fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
-    if ![program, "curl", "openssl"].iter().all(|program| is_installed(program, program)) {
+    if ![program, "curl", "openssl"]
+        .iter()
+        .all(|program| is_installed(program, program))
+    {
         return Ok(());
     }
     let pem = sandbox.folder().join("www.pem");
     let lab = machines(sandbox, "http", 2)?;
-    let request =
-        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=www.example.test -keyout -";
-    fs::write(&pem, Command::new("openssl").args(request.split(' ')).succeed()?)?;
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=www.example.test -keyout -";
+    fs::write(
+        &pem,
+        Command::new("openssl").args(request.split(' ')).succeed()?,
+    )?;
     let start_proxy = |name: &str| {
         let node = lab.node(name)?;
-        serve(&lab, node, program, node.machine().command(program).args(options.split(' ')))
+        serve(
+            &lab,
+            node,
+            program,
+            node.machine().command(program).args(options.split(' ')),
+        )
     };
     let mut proxies = BTreeMap::new();
     for node in lab.nodes() {
@@ -74,7 +95,10 @@ fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
 
     // A connection that is open during a drain gets its answer from the drained node.
     let drained = await_well(&lab)?;
-    let mut open = lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    let mut open = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((VIP, 80)))?;
     open.write_all(b"GET / HTTP/1.0\r\n")?;
     work_through(&[&client], "the holder is drained", || {
         Ok(tell(&lab, &["drain", "--node", drained.name()])?)
@@ -85,17 +109,24 @@ fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
     assert!(answer.starts_with("HTTP/1.1 302"), "{answer}");
     tell(&lab, &["ready", "--node", drained.name()])?;
 
-    work_through(&[&client], "a web server stops", || Ok(lab.web("web1")?.stop()?))?;
-    for (fault, signal) in
-        [("the holder's proxy is killed", Signal::KILL), ("the holder's proxy hangs", Signal::STOP)]
-    {
+    work_through(&[&client], "a web server stops", || {
+        Ok(lab.web("web1")?.stop()?)
+    })?;
+    for (fault, signal) in [
+        ("the holder's proxy is killed", Signal::KILL),
+        ("the holder's proxy hangs", Signal::STOP),
+    ] {
         let name = await_well(&lab)?.name();
         let proxy = proxies.get_mut(name).ok_or("each node has a proxy")?;
-        work_through(&[&client], fault, || Ok(kill_process(Pid::from_child(proxy), signal)?))?;
+        work_through(&[&client], fault, || {
+            Ok(kill_process(Pid::from_child(proxy), signal)?)
+        })?;
         proxy.kill()?;
         proxy.wait()?;
         *proxy = start_proxy(name)?;
     }
     let holder = await_well(&lab)?;
-    work_through(&[&client], "the holder loses its power", || Ok(holder.power_off()?))
+    work_through(&[&client], "the holder loses its power", || {
+        Ok(holder.power_off()?)
+    })
 }

@@ -1,4 +1,5 @@
-//! The recipe for Kubernetes, with etcd, kube-apiserver and curl. A kubelet runs chinthe on ha1 as the static pod.
+//! The recipe for Kubernetes, with etcd, kube-apiserver and curl. A kubelet runs chinthe on ha1 as
+//! the static pod.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -20,7 +21,11 @@ use crate::support::scene::{CHINTHE, PATIENCE, holder};
 const CONFIG_MAPS: &str = "https://192.168.56.69:6443/api/v1/namespaces/default/configmaps";
 
 pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> Outcome {
-    if Command::new("kube-apiserver").arg("--version").succeed().is_err() {
+    if Command::new("kube-apiserver")
+        .arg("--version")
+        .succeed()
+        .is_err()
+    {
         assert!(!peers_are_required(), "kube-apiserver is missing");
         println!(
             "skipped: kube-apiserver is missing; `tests/run --recipes` installs it if it finds micromamba"
@@ -34,30 +39,51 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
         ("curl", "curl"),
         ("openssl", "openssl"),
     ];
-    if !needs.iter().all(|(program, package)| is_installed(program, package)) || !is_root(&sandbox) {
+    if !needs
+        .iter()
+        .all(|(program, package)| is_installed(program, package))
+        || !is_root(&sandbox)
+    {
         return Ok(());
     }
     let folder = sandbox.folder();
     let lab = machines(sandbox, "kubernetes", 0)?;
     let request = "req -x509 -key key.pem -subj /CN=api \
                    -addext subjectAltName=IP:192.168.56.69 -out certificate.pem";
-    for arguments in ["ecparam -genkey -noout -name prime256v1 -out key.pem", request] {
-        Command::new("openssl").args(arguments.split(' ')).current_dir(folder).succeed()?;
+    for arguments in [
+        "ecparam -genkey -noout -name prime256v1 -out key.pem",
+        request,
+    ] {
+        Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(folder)
+            .succeed()?;
     }
-    fs::write(folder.join("tokens.csv"), "secret,admin,admin,system:masters\n")?;
+    fs::write(
+        folder.join("tokens.csv"),
+        "secret,admin,admin,system:masters\n",
+    )?;
     let mut etcd = Vec::new();
     for node in lab.nodes() {
         host::open(node, &["tcp dport { 2379, 2380 }".into()])?;
         etcd.push(start_etcd(&lab, node)?);
     }
-    let [ha1, ha2, ha3] = lab.nodes() else { return Err("the recipe has three nodes".into()) };
-    let mut kubelet =
-        ha1.machine().command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/recipes/kubelet"));
-    kubelet.arg(CHINTHE).args([ha1.config(), ha1.secret(), &shipped("kubernetes/pod.yaml")]);
+    let [ha1, ha2, ha3] = lab.nodes() else {
+        return Err("the recipe has three nodes".into());
+    };
+    let mut kubelet = ha1.machine().command(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/e2e/recipes/kubelet"
+    ));
+    kubelet
+        .arg(CHINTHE)
+        .args([ha1.config(), ha1.secret(), &shipped("kubernetes/pod.yaml")]);
     serve(&lab, ha1, "kubelet", &mut kubelet)?;
     ha2.start()?;
     ha3.start()?;
-    wait_for("a holder without any API server", || Ok(holder(ha1).ok_or("no holder")?))?;
+    wait_for("a holder without any API server", || {
+        Ok(holder(ha1).ok_or("no holder")?)
+    })?;
     let mut servers = Vec::new();
     for node in lab.nodes() {
         servers.push(start_api_server(&lab, node, folder)?);
@@ -71,37 +97,59 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
     let client = Client::start(&lab, "writer", &format!("{curl} {create}"))?;
 
     let watches = Watches::start(&lab, &curl)?;
-    let signal_etcd =
-        |signal| etcd.iter().try_for_each(|member| kill_process(Pid::from_child(member), signal));
+    let signal_etcd = |signal| {
+        etcd.iter()
+            .try_for_each(|member| kill_process(Pid::from_child(member), signal))
+    };
     work_through(&[&client], "etcd pauses", || {
         signal_etcd(Signal::STOP)?;
-        let are_down = || ["ha1", "ha2", "ha3"].iter().all(|server| shows(ha1, server, "down"));
-        wait_for("all API servers to be down", || are_down().then_some(()).ok_or("one is up".into()))?;
+        let are_down = || {
+            ["ha1", "ha2", "ha3"]
+                .iter()
+                .all(|server| shows(ha1, server, "down"))
+        };
+        wait_for("all API servers to be down", || {
+            are_down().then_some(()).ok_or("one is up".into())
+        })?;
         Ok(signal_etcd(Signal::CONT)?)
     })?;
     assert_eq!(watches.finish("etcd pauses")?, [Fate::Continues; 4]);
 
     move_vip(&lab, "api", ha1)?;
     let watches = Watches::start(&lab, &curl)?;
-    work_through(&[&client], "the holder is drained", || Ok(tell(&lab, &["drain", "--node", "ha1"])?))?;
+    work_through(&[&client], "the holder is drained", || {
+        Ok(tell(&lab, &["drain", "--node", "ha1"])?)
+    })?;
     let fates = watches.finish("the holder is drained")?;
-    assert!(fates[..2] == [Fate::Continues; 2] && !fates.contains(&Fate::Hangs), "{fates:?}");
+    assert!(
+        fates[..2] == [Fate::Continues; 2] && !fates.contains(&Fate::Hangs),
+        "{fates:?}"
+    );
     tell(&lab, &["ready", "--node", "ha1"])?;
     move_vip(&lab, "api", ha1)?;
 
-    work_through(&[&client], "an API server is killed", || Ok(servers[1].kill()?))?;
-    // The kubelets of the control plane use the VIP, too, although their own machines have a server at this port.
+    work_through(&[&client], "an API server is killed", || {
+        Ok(servers[1].kill()?)
+    })?;
+    // The kubelets of the control plane use the VIP, too, although their own machines have a server
+    // at this port.
     for node in lab.nodes() {
         wait_for("an answer on a node", || {
             Ok(node.machine().command("sh").args(["-c", &curl]).succeed()?)
         })?;
     }
     let watches = Watches::start(&lab, &curl)?;
-    work_through(&[&client], "the holder loses its power", || Ok(ha1.power_off()?))?;
+    work_through(&[&client], "the holder loses its power", || {
+        Ok(ha1.power_off()?)
+    })?;
     watches.finish("the holder loses its power")?;
     client.assert_nothing_lost(|| {
-        let list: Value =
-            serde_json::from_str(&lab.machine("client")?.command("sh").args(["-c", &curl]).succeed()?)?;
+        let list: Value = serde_json::from_str(
+            &lab.machine("client")?
+                .command("sh")
+                .args(["-c", &curl])
+                .succeed()?,
+        )?;
         let names = list["items"]
             .as_array()
             .into_iter()
@@ -111,7 +159,8 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
     })
 }
 
-/// A watch of the `ConfigMaps` on each of the [`WATCHERS`], with the file of its events. curl only receives.
+/// A watch of the `ConfigMaps` on each of the [`WATCHERS`], with the file of its events. curl only
+/// receives.
 struct Watches(Vec<(Child, PathBuf)>);
 
 const WATCHERS: [&str; 4] = ["client", "ha1", "ha2", "ha3"];
@@ -126,7 +175,10 @@ enum Fate {
 impl Watches {
     /// Returns when each one has got an event.
     fn start(lab: &Lab, curl: &str) -> Result<Self, Box<dyn Error>> {
-        let script = format!("exec {}?watch=true --no-buffer", curl.replace("--max-time 20 ", ""));
+        let script = format!(
+            "exec {}?watch=true --no-buffer",
+            curl.replace("--max-time 20 ", "")
+        );
         let mut watches = Vec::new();
         for name in WATCHERS {
             let events = lab.logs().with_file_name(format!("{name}.watch"));
@@ -136,7 +188,9 @@ impl Watches {
                 .args(["-c", &script])
                 .stdout(File::create(&events)?)
                 .spawn()?;
-            wait_for("the first event", || (length(&events) > 0).then_some(()).ok_or("no event".into()))?;
+            wait_for("the first event", || {
+                (length(&events) > 0).then_some(()).ok_or("no event".into())
+            })?;
             watches.push((watch, events));
         }
         Ok(Self(watches))
@@ -147,7 +201,9 @@ impl Watches {
         let mut fates = Vec::new();
         for (name, (mut watch, events)) in WATCHERS.into_iter().zip(self.0) {
             let before = length(&events);
-            holds_within(PATIENCE, || length(&events) > before || !matches!(watch.try_wait(), Ok(None)));
+            holds_within(PATIENCE, || {
+                length(&events) > before || !matches!(watch.try_wait(), Ok(None))
+            });
             let fate = match watch.try_wait()? {
                 Some(_) => Fate::Ends,
                 None if length(&events) > before => Fate::Continues,
@@ -166,7 +222,8 @@ fn length(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |file| file.len())
 }
 
-/// Starts an API server as kubeadm does: on all addresses, and with the etcd of its own machine. Waits until it is ready.
+/// Starts an API server as kubeadm does: on all addresses, and with the etcd of its own machine.
+/// Waits until it is ready.
 fn start_api_server(lab: &Lab, node: &Node, folder: &Path) -> Result<Child, Box<dyn Error>> {
     let (address, folder) = (node.machine().address(), folder.display());
     let options = format!(
@@ -184,8 +241,21 @@ fn start_api_server(lab: &Lab, node: &Node, folder: &Path) -> Result<Child, Box<
         &format!("hostname {} && exec kube-apiserver \"$@\"", node.name()),
         "sh",
     ]);
-    let server = serve(lab, node, "kube-apiserver", command.args(options.split(' ')))?;
-    let arguments = ["-fsS", "--max-time", "20", "--insecure", "https://127.0.0.1:6443/readyz"];
-    wait_for("the API server", || Ok(node.machine().command("curl").args(arguments).succeed()?))?;
+    let server = serve(
+        lab,
+        node,
+        "kube-apiserver",
+        command.args(options.split(' ')),
+    )?;
+    let arguments = [
+        "-fsS",
+        "--max-time",
+        "20",
+        "--insecure",
+        "https://127.0.0.1:6443/readyz",
+    ];
+    wait_for("the API server", || {
+        Ok(node.machine().command("curl").args(arguments).succeed()?)
+    })?;
     Ok(server)
 }

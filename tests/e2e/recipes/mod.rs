@@ -1,5 +1,6 @@
-//! The recipes of `config/recipes`, each with its real software. A client works through the failure of a backend and the power-off of
-//! a node. The tests print the interruptions that the recipes' pages show.
+//! The recipes of `config/recipes`, each with its real software. A client works through the failure
+//! of a backend and the power-off of a node. The tests print the interruptions that the recipes'
+//! pages show.
 
 mod beside_haproxy;
 mod client;
@@ -25,7 +26,9 @@ use crate::support::scene::{CHINTHE, holder};
 use crate::support::servers::run;
 
 pub(crate) const TESTS: &[Test] = &[
-    test_fn!(dns::answers_over_udp_and_tcp_through_each_fault).long().within(LIMIT),
+    test_fn!(dns::answers_over_udp_and_tcp_through_each_fault)
+        .long()
+        .within(LIMIT),
     test_fn!(http::with_an_unchanged_haproxy_answers_through_each_fault)
         .rewrites_packets()
         .long()
@@ -34,12 +37,24 @@ pub(crate) const TESTS: &[Test] = &[
         .rewrites_packets()
         .long()
         .within(LIMIT),
-    test_fn!(cloud::routes_the_floating_address_to_each_new_holder).long().within(LIMIT),
-    test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions).long().within(LIMIT),
-    test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write).long().within(LIMIT),
-    test_fn!(patroni::has_one_writer_and_frees_sessions_as_early_as_haproxy).long().within(LIMIT),
-    test_fn!(galera::has_one_writer_and_frees_sessions_as_early_as_haproxy).long().within(LIMIT),
-    test_fn!(kubernetes::keeps_its_api_and_every_acknowledged_object).long().within(LIMIT),
+    test_fn!(cloud::routes_the_floating_address_to_each_new_holder)
+        .long()
+        .within(LIMIT),
+    test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions)
+        .long()
+        .within(LIMIT),
+    test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write)
+        .long()
+        .within(LIMIT),
+    test_fn!(patroni::has_one_writer_and_frees_sessions_as_early_as_haproxy)
+        .long()
+        .within(LIMIT),
+    test_fn!(galera::has_one_writer_and_frees_sessions_as_early_as_haproxy)
+        .long()
+        .within(LIMIT),
+    test_fn!(kubernetes::keeps_its_api_and_every_acknowledged_object)
+        .long()
+        .within(LIMIT),
 ];
 
 /// The time limit for a whole recipe.
@@ -51,7 +66,8 @@ const PATIENCE: Duration = Duration::from_secs(180);
 /// The pause between two tests of a condition. Most of them start a program.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The folders that the recipes' files name. The machines share one disk, so each uses its own `/run/chinthe` instead.
+/// The folders that the recipes' files name. The machines share one disk, so each uses its own
+/// `/run/chinthe` instead.
 const FOLDERS: [&str; 6] = [
     "/etc/chinthe",
     "/etc/ssl/private",
@@ -63,40 +79,62 @@ const FOLDERS: [&str; 6] = [
 
 /// The path of a file in `config/recipes`.
 fn shipped(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("config/recipes").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("config/recipes")
+        .join(file)
 }
 
 /// The text of a recipe's file, with the lab's folders.
 fn read(file: &str) -> Result<String, Box<dyn Error>> {
     let text = fs::read_to_string(shipped(file))?;
-    Ok(FOLDERS.iter().fold(text, |text, folder| text.replace(folder, "/run/chinthe")))
+    Ok(FOLDERS
+        .iter()
+        .fold(text, |text, folder| text.replace(folder, "/run/chinthe")))
 }
 
-/// The text of a recipe's file, with the name and the address of a machine in place of the placeholders.
+/// The text of a recipe's file, with the name and the address of a machine in place of the
+/// placeholders.
 fn read_for(machine: &Machine, file: &str) -> Result<String, Box<dyn Error>> {
     let address = machine.address().to_string();
-    Ok(read(file)?.replace("THIS_NODE", machine.name()).replace("THIS_ADDRESS", &address))
+    Ok(read(file)?
+        .replace("THIS_NODE", machine.name())
+        .replace("THIS_ADDRESS", &address))
 }
 
 /// Copies a recipe's file with its permissions into a machine's `/run/chinthe`.
 fn install(machine: &Machine, file: &str) -> Outcome {
-    let copy = machine.run_folder().join(Path::new(file).file_name().ok_or("a file has a name")?);
+    let copy = machine
+        .run_folder()
+        .join(Path::new(file).file_name().ok_or("a file has a name")?);
     fs::write(&copy, read_for(machine, file)?)?;
     let is_program = fs::metadata(shipped(file))?.permissions().mode() & 0o100 != 0;
-    Ok(fs::set_permissions(copy, fs::Permissions::from_mode(if is_program { 0o755 } else { 0o644 }))?)
+    Ok(fs::set_permissions(
+        copy,
+        fs::Permissions::from_mode(if is_program { 0o755 } else { 0o644 }),
+    )?)
 }
 
 /// Creates the machines of a recipe. The test starts the daemons.
 fn machines(sandbox: Sandbox, recipe: &str, backends: usize) -> Result<Lab, Box<dyn Error>> {
     // The files of three databases don't fit into the sandbox's default size.
-    Command::new("mount").args(["--options-mode=ignore", "-o", "remount,size=2g", "/run"]).succeed()?;
+    Command::new("mount")
+        .args(["--options-mode=ignore", "-o", "remount,size=2g", "/run"])
+        .succeed()?;
     let text = read(&format!("{recipe}/chinthe.toml"))?;
-    let findings =
-        Command::new(CHINTHE).arg("check").arg(shipped(recipe).join("chinthe.toml")).exit_with(&[0])?;
+    let findings = Command::new(CHINTHE)
+        .arg("check")
+        .arg(shipped(recipe).join("chinthe.toml"))
+        .exit_with(&[0])?;
     assert!(!findings.contains("warning"), "{findings}");
     let nodes = text.lines().filter(|line| line.starts_with("ha")).count();
-    let builder = Lab::builder(sandbox).program(CHINTHE).nodes(nodes).backends(backends);
-    Ok(builder.config(ConfigSource::Text(text)).without_daemons().start()?)
+    let builder = Lab::builder(sandbox)
+        .program(CHINTHE)
+        .nodes(nodes)
+        .backends(backends);
+    Ok(builder
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?)
 }
 
 /// Whether root has created the sandbox. Databases and containers need further users.
@@ -108,16 +146,31 @@ fn is_root(sandbox: &Sandbox) -> bool {
 }
 
 /// Starts a server. A test that fails prints the end of its log.
-fn serve(lab: &Lab, node: &Node, name: &str, command: &mut Command) -> Result<Child, Box<dyn Error>> {
-    run(command, &lab.logs().join(format!("{}-{name}.log", node.name())))
+fn serve(
+    lab: &Lab,
+    node: &Node,
+    name: &str,
+    command: &mut Command,
+) -> Result<Child, Box<dyn Error>> {
+    run(
+        command,
+        &lab.logs().join(format!("{}-{name}.log", node.name())),
+    )
 }
 
 /// Starts a node's member of the etcd cluster.
 fn start_etcd(lab: &Lab, node: &Node) -> Result<Child, Box<dyn Error>> {
     let settings = read_for(node.machine(), "patroni/etcd.env")?;
-    let settings =
-        settings.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
-    serve(lab, node, "etcd", node.machine().command("etcd").envs(settings))
+    let settings = settings
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| line.split_once('='));
+    serve(
+        lab,
+        node,
+        "etcd",
+        node.machine().command("etcd").envs(settings),
+    )
 }
 
 /// Repeats `attempt` until it succeeds. After the time limit, returns its last error.
@@ -137,7 +190,8 @@ fn wait_for<T>(
     }
 }
 
-/// Waits until `chinthe status` reports no problem on any node, and all report the same holder. Returns the holder.
+/// Waits until `chinthe status` reports no problem on any node, and all report the same holder.
+/// Returns the holder.
 fn await_well(lab: &Lab) -> Result<&Node, Box<dyn Error>> {
     wait_for("a cluster without problems", || {
         let name = holder(&lab.nodes()[0]).ok_or("no holder")?;
@@ -156,6 +210,8 @@ fn move_vip(lab: &Lab, vip: &str, node: &Node) -> Outcome {
     await_well(lab)?;
     node.command().args(["move", vip, node.name()]).succeed()?;
     wait_for("the move", || {
-        (await_well(lab)?.name() == node.name()).then_some(()).ok_or("another holder".into())
+        (await_well(lab)?.name() == node.name())
+            .then_some(())
+            .ok_or("another holder".into())
     })
 }

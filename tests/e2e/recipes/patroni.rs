@@ -21,14 +21,22 @@ use crate::support::servers::{as_postgres, postgres_programs};
 /// Longer than the default of `timeout.client` and `timeout.server`.
 const IDLE_SECONDS: u32 = 52;
 
-/// Starts etcd and Patroni, but no daemon. Also returns the directory of psql. `None` if the test can't run
-/// here.
+/// Starts etcd and Patroni, but no daemon. Also returns the directory of psql. `None` if the test
+/// can't run here.
 fn start_servers(sandbox: Sandbox) -> Result<Option<(Lab, PathBuf)>, Box<dyn Error>> {
-    let needs =
-        [("patroni", "patroni"), ("etcd", "etcd-server"), ("pg_ctlcluster", "postgresql"), ("curl", "curl")];
-    let is_possible =
-        needs.iter().all(|(program, package)| is_installed(program, package)) && is_root(&sandbox);
-    let Some(programs) = postgres_programs().filter(|_| is_possible) else { return Ok(None) };
+    let needs = [
+        ("patroni", "patroni"),
+        ("etcd", "etcd-server"),
+        ("pg_ctlcluster", "postgresql"),
+        ("curl", "curl"),
+    ];
+    let is_possible = needs
+        .iter()
+        .all(|(program, package)| is_installed(program, package))
+        && is_root(&sandbox);
+    let Some(programs) = postgres_programs().filter(|_| is_possible) else {
+        return Ok(None);
+    };
     let lab = machines(sandbox, "patroni", 0)?;
     for node in lab.nodes() {
         host::open(node, &["tcp dport { 2379, 2380, 5432, 8008 }".into()])?;
@@ -40,15 +48,22 @@ fn start_servers(sandbox: Sandbox) -> Result<Option<(Lab, PathBuf)>, Box<dyn Err
 
 fn psql(programs: &Path, host: &str, port: u16) -> String {
     let server = format!("host={host} port={port} user=postgres password=change-me");
-    format!("{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}'", programs.display())
+    format!(
+        "{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}'",
+        programs.display()
+    )
 }
 
 pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox) -> Outcome {
-    let Some((lab, programs)) = start_servers(sandbox)? else { return Ok(()) };
+    let Some((lab, programs)) = start_servers(sandbox)? else {
+        return Ok(());
+    };
     lab.nodes().iter().try_for_each(Node::start)?;
-    let psql =
-        |host: &str, port: u16, arguments: &str| format!("{} {arguments}", psql(&programs, host, port));
-    let at_vip = |port, statement: &str| psql("192.168.56.69", port, &format!("-c \"{statement}\""));
+    let psql = |host: &str, port: u16, arguments: &str| {
+        format!("{} {arguments}", psql(&programs, host, port))
+    };
+    let at_vip =
+        |port, statement: &str| psql("192.168.56.69", port, &format!("-c \"{statement}\""));
     let shell = |script: String| -> Result<Command, Box<dyn Error>> {
         let mut command = lab.machine("client")?.command("sh");
         command.args(["-c", &script]);
@@ -57,7 +72,11 @@ pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox)
     let [primary, standby, other] = await_roles(&lab)?;
     await_well(&lab)?;
     wait_for("the table", || {
-        Ok(shell(at_vip(5000, "CREATE TABLE IF NOT EXISTS numbers (n integer)"))?.succeed()?)
+        Ok(shell(at_vip(
+            5000,
+            "CREATE TABLE IF NOT EXISTS numbers (n integer)",
+        ))?
+        .succeed()?)
     })?;
     let insert = "INSERT INTO numbers VALUES ($NUMBER) RETURNING inet_server_addr()";
     let writer = Client::start(&lab, "writer", &at_vip(5000, insert))?;
@@ -75,44 +94,77 @@ pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox)
             if !has_role(standby, "primary") {
                 patronictl.succeed()?;
             }
-            has_role(standby, "primary").then_some(()).ok_or("the replica is not promoted".into())
+            has_role(standby, "primary")
+                .then_some(())
+                .ok_or("the replica is not promoted".into())
         })
     })?;
     writer.await_answers([address(standby)])?;
 
     let [.., replica] = await_roles(&lab)?;
-    work_through(&[&writer, &reader], "a replica's PostgreSQL is killed", || {
-        let file = fs::read_to_string(replica.machine().run_folder().join("patroni/postmaster.pid"))?;
-        let process = Pid::from_raw(file.lines().next().unwrap_or_default().parse()?).ok_or("no process")?;
-        Ok(kill_process(process, Signal::KILL)?)
-    })?;
+    work_through(
+        &[&writer, &reader],
+        "a replica's PostgreSQL is killed",
+        || {
+            let file = fs::read_to_string(
+                replica
+                    .machine()
+                    .run_folder()
+                    .join("patroni/postmaster.pid"),
+            )?;
+            let process = Pid::from_raw(file.lines().next().unwrap_or_default().parse()?)
+                .ok_or("no process")?;
+            Ok(kill_process(process, Signal::KILL)?)
+        },
+    )?;
 
     let [primary, _, other] = await_roles(&lab)?;
     move_vip(&lab, "postgres", primary)?;
-    // A session at each replica, through a node that keeps its power. One of the two stays a replica.
-    let idle = format!("-c 'SELECT inet_server_addr()' -c '\\! sleep {IDLE_SECONDS}' -c 'SELECT 1'");
-    let lost_replicas = || other.log_text().matches("backend.down service=\"replicas\"").count();
+    // A session at each replica, through a node that keeps its power. One of the two stays a
+    // replica.
+    let idle =
+        format!("-c 'SELECT inet_server_addr()' -c '\\! sleep {IDLE_SECONDS}' -c 'SELECT 1'");
+    let lost_replicas = || {
+        other
+            .log_text()
+            .matches("backend.down service=\"replicas\"")
+            .count()
+    };
     let (lost_before, mut sessions) = (lost_replicas(), BTreeMap::new());
     wait_for("a session at each replica", || {
         let mut command = shell(psql(&address(other), 5001, &idle))?;
-        let output =
-            command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?.stdout.ok_or("no output")?;
+        let output = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?
+            .stdout
+            .ok_or("no output")?;
         let mut lines = BufReader::new(output).lines();
         sessions.insert(lines.next().ok_or("no answer")??, lines);
-        (sessions.len() == 2).then_some(()).ok_or("only one replica answers".into())
+        (sessions.len() == 2)
+            .then_some(())
+            .ok_or("only one replica answers".into())
     })?;
-    work_through(&[&writer, &reader], "the primary, which also holds the VIP, loses its power", || {
-        Ok(primary.power_off()?)
-    })?;
+    work_through(
+        &[&writer, &reader],
+        "the primary, which also holds the VIP, loses its power",
+        || Ok(primary.power_off()?),
+    )?;
     writer.assert_nothing_lost(|| Ok(shell(at_vip(5000, "SELECT n FROM numbers"))?.succeed()?))?;
     let has_survived = sessions.values_mut().any(|lines| lines.next().is_some());
-    // On an overloaded machine the health check of the remaining replica can fail, too. That rightly closes its session.
-    assert!(has_survived || lost_replicas() > lost_before + 1, "both idle sessions have ended");
+    // On an overloaded machine the health check of the remaining replica can fail, too. That
+    // rightly closes its session.
+    assert!(
+        has_survived || lost_replicas() > lost_before + 1,
+        "both idle sessions have ended"
+    );
     Ok(())
 }
 
 pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: Sandbox) -> Outcome {
-    let Some((lab, programs)) = start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy")) else {
+    let Some((lab, programs)) =
+        start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy"))
+    else {
         return Ok(());
     };
     let database = Database {
@@ -132,14 +184,23 @@ pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: San
     let [primary, standby, other] = await_roles(&lab)?;
     let writers = database.work_through_faults(&lab, [primary, other], |_| {
         let mut patronictl = primary.machine().command("patronictl");
-        patronictl.args(["-c", "/run/chinthe/patroni.yml", "restart", "--force", "postgres", primary.name()]);
+        patronictl.args([
+            "-c",
+            "/run/chinthe/patroni.yml",
+            "restart",
+            "--force",
+            "postgres",
+            primary.name(),
+        ]);
         patronictl.succeed()?;
         await_roles(&lab).map(drop)
     })?;
     // The replicas can exchange their roles during the restart.
     let [primary, standby, other] =
         [primary, standby, other].map(|node| node.machine().address().to_string());
-    assert!(matches!(&writers[..], [one, next] if *one == primary && [standby, other].contains(next)));
+    assert!(
+        matches!(&writers[..], [one, next] if *one == primary && [standby, other].contains(next))
+    );
     Ok(())
 }
 
@@ -152,18 +213,40 @@ fn start_patroni(lab: &Lab, node: &Node, programs: &Path) -> Outcome {
     )?;
     Command::new("chmod").arg("1777").arg(folder).succeed()?;
     let mut patroni = as_postgres(node.machine(), Path::new("patroni"));
-    serve(lab, node, "patroni", patroni.arg("/run/chinthe/patroni.yml").env("HOME", "/run/chinthe"))?;
+    serve(
+        lab,
+        node,
+        "patroni",
+        patroni
+            .arg("/run/chinthe/patroni.yml")
+            .env("HOME", "/run/chinthe"),
+    )?;
     Ok(())
 }
 
-/// Waits until Patroni has a primary, a synchronous replica and another replica. Returns them in this order.
+/// Waits until Patroni has a primary, a synchronous replica and another replica. Returns them in
+/// this order.
 fn await_roles(lab: &Lab) -> Result<[&Node; 3], Box<dyn Error>> {
-    let find =
-        |role| lab.nodes().iter().find(|node| has_role(node, role)).ok_or(format!("no node is {role}"));
-    wait_for("the roles", || Ok([find("primary")?, find("synchronous")?, find("asynchronous")?]))
+    let find = |role| {
+        lab.nodes()
+            .iter()
+            .find(|node| has_role(node, role))
+            .ok_or(format!("no node is {role}"))
+    };
+    wait_for("the roles", || {
+        Ok([
+            find("primary")?,
+            find("synchronous")?,
+            find("asynchronous")?,
+        ])
+    })
 }
 
 fn has_role(node: &Node, role: &str) -> bool {
     let url = format!("http://{}:8008/{role}", node.machine().address());
-    node.machine().command("curl").args(["-fsS", "--max-time", "5", &url]).succeed().is_ok()
+    node.machine()
+        .command("curl")
+        .args(["-fsS", "--max-time", "5", &url])
+        .succeed()
+        .is_ok()
 }

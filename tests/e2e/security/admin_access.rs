@@ -40,7 +40,10 @@ fn status_of(method: &str, url: &str) -> u16 {
         url,
     ]);
     // Besides success: no connection, an answer that is not HTTP, no answer, a reset.
-    curl.exit_with(&[0, 7, 1, 52, 56]).expect("curl works").parse().expect("curl prints a number")
+    curl.exit_with(&[0, 7, 1, 52, 56])
+        .expect("curl works")
+        .parse()
+        .expect("curl prints a number")
 }
 
 fn refusal(node: &Node) -> Result<String, Box<dyn Error>> {
@@ -54,14 +57,25 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
     let token = sandbox.folder().join("token");
     fs::write(&token, TOKEN)?;
     Command::new("chmod").arg("600").arg(&token).succeed()?;
-    let file = |options: &str| format!("{POST}\n[admin]\ntoken_file = '{}'\n{options}\n", token.display());
+    let file = |options: &str| {
+        format!(
+            "{POST}\n[admin]\ntoken_file = '{}'\n{options}\n",
+            token.display()
+        )
+    };
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(file(""))))?;
     let ha1 = scene.node("ha1")?;
 
-    let other_program = ha1.machine().namespace().within(|| TcpListener::bind(HA1))?;
+    let other_program = ha1
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind(HA1))?;
     for (options, reason) in [
         ("node_port = 7781", "`admin.node_port`: cannot listen"),
-        ("node_port = 7781\nlisten = '0.0.0.0:7781'", "is also the port of `admin.listen`"),
+        (
+            "node_port = 7781\nlisten = '0.0.0.0:7781'",
+            "is also the port of `admin.listen`",
+        ),
         ("certificate_file = '/a'", "no effect without `node_port`"),
     ] {
         fs::write(ha1.config(), file(options))?;
@@ -69,10 +83,21 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
     }
     drop(other_program);
 
-    let requests = [("GET", "/metrics"), ("GET", "/"), ("GET", "/api/v1/events"), ("POST", "/api/v1/reload")];
+    let requests = [
+        ("GET", "/metrics"),
+        ("GET", "/"),
+        ("GET", "/api/v1/events"),
+        ("POST", "/api/v1/reload"),
+    ];
     for (options, expected) in [
-        ("node_port = 7781\nnode_access = 'write'", [200, 200, 200, 200]),
-        ("node_port = 7781\nnode_access = 'read'", [200, 200, 200, 403]),
+        (
+            "node_port = 7781\nnode_access = 'write'",
+            [200, 200, 200, 200],
+        ),
+        (
+            "node_port = 7781\nnode_access = 'read'",
+            [200, 200, 200, 403],
+        ),
         ("node_port = 7781", [200, 403, 403, 403]),
         ("", [0; 4]),
     ] {
@@ -85,23 +110,32 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
             "{options}"
         );
         assert!(TcpStream::connect((scene::VIP, 7781)).is_err());
-        ha1.command().args(["events", "--admin", "127.0.0.1"]).succeed()?;
+        ha1.command()
+            .args(["events", "--admin", "127.0.0.1"])
+            .succeed()?;
     }
     Ok(())
 }
 
-/// Creates a certificate authority in the file `ca`, and with it `node.pem` and `node.key`. Only the launcher can read the key.
+/// Creates a certificate authority in the file `ca`, and with it `node.pem` and `node.key`. Only
+/// the launcher can read the key.
 fn create_certificate(folder: &Path, ca: &str) -> Outcome {
     let script = "new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
         $new -subj /CN=$0 -keyout ca.key -out $0 &&
         $new -subj /CN=node -CA $0 -CAkey ca.key -keyout node.key -out node.pem \
             -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:192.168.56.21,IP:192.168.56.22";
-    Command::new("sh").args(["-c", script, ca]).current_dir(folder).succeed()?;
+    Command::new("sh")
+        .args(["-c", script, ca])
+        .current_dir(folder)
+        .succeed()?;
     Ok(())
 }
 
 fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sandbox) -> Outcome {
-    if !["curl", "openssl", "prometheus"].into_iter().all(|program| is_installed(program, program)) {
+    if !["curl", "openssl", "prometheus"]
+        .into_iter()
+        .all(|program| is_installed(program, program))
+    {
         return Ok(());
     }
     let folder = sandbox.folder();
@@ -114,25 +148,36 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let is_signed_by = |ca: &str| {
         let mut events = ha2.command();
-        events.args(["events", "--admin", &format!("https://{HA1}"), "--ca-file"]).arg(folder.join(ca));
+        events
+            .args(["events", "--admin", &format!("https://{HA1}"), "--ca-file"])
+            .arg(folder.join(ca));
         events.succeed().is_ok()
     };
     // Clients that never begin their handshake don't lock others out.
-    let _silent = (0..100).map(|_| TcpStream::connect(HA1)).collect::<Result<Vec<_>, _>>()?;
+    let _silent = (0..100)
+        .map(|_| TcpStream::connect(HA1))
+        .collect::<Result<Vec<_>, _>>()?;
     assert!(is_signed_by("first"));
     assert_eq!(status_of("GET", &format!("http://{HA1}/metrics")), 0);
 
     scene.lab.wait_for("both scrape targets", PATIENCE, || {
-        ha1.get("/api/v1/prometheus/targets").is_ok_and(|targets| targets.contains("ha2"))
+        ha1.get("/api/v1/prometheus/targets")
+            .is_ok_and(|targets| targets.contains("ha2"))
     })?;
-    let job = ha1.command().args(["prometheus-config", "--config"]).arg(ha1.config()).succeed()?;
+    let job = ha1
+        .command()
+        .args(["prometheus-config", "--config"])
+        .arg(ha1.config())
+        .succeed()?;
     let _prometheus = Prometheus::start(
         &folder.join("prometheus"),
         &format!("{QUICK}{}", job.replace("chinthe-ca.pem", "../first")),
     )?;
     scene
         .lab
-        .wait_for("both nodes to be scraped", PATIENCE, || Prometheus::number("sum(up)") == Some(2.0))?;
+        .wait_for("both nodes to be scraped", PATIENCE, || {
+            Prometheus::number("sum(up)") == Some(2.0)
+        })?;
 
     fs::copy(folder.join("ca.key"), folder.join("node.key"))?;
     assert!(refusal(ha1)?.contains("the key belongs to another certificate"));

@@ -1,8 +1,8 @@
 //! A stranger sends packets with forged sources, every TTL and the ports that chinthe's rules know.
 //!
-//! Each packet ends with a marker and a number. The nodes' firewalls drop all packets with the marker, except those
-//! from the loopback interface. Raw sockets show what passes the firewall, and packet sockets show each step between
-//! the nodes.
+//! Each packet ends with a marker and a number. The nodes' firewalls drop all packets with the
+//! marker, except those from the loopback interface. Raw sockets show what passes the firewall, and
+//! packet sockets show each step between the nodes.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -20,9 +20,15 @@ use crate::support::scene::{self, PATIENCE};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_while_a_node_drains).rewrites_packets().heavy(),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_with_active_all).rewrites_packets().heavy(),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_with_a_routed_vip).rewrites_packets().heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_while_a_node_drains)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_with_active_all)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_with_a_routed_vip)
+        .rewrites_packets()
+        .heavy(),
     test_fn!(the_ring_takes_no_forged_source_from_another_network).rewrites_packets(),
     test_fn!(the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside),
 ];
@@ -36,7 +42,8 @@ fn nothing_passes_the_firewall_or_multiplies_with_a_routed_vip(sandbox: Sandbox)
 }
 
 const MARKER: &[u8; 8] = b"stranger";
-/// The transport header is padded to this length, so that the marker is at the same offset for all protocols.
+/// The transport header is padded to this length, so that the marker is at the same offset for all
+/// protocols.
 const HEADER: usize = 20;
 /// The length of a packet without its IP header.
 const SEGMENT: usize = HEADER + MARKER.len() + 4;
@@ -87,20 +94,36 @@ impl Packet {
     fn encode(&self, number: u32) -> Vec<u8> {
         let is_ipv4 = self.destination.is_ipv4();
         let pair = |(from, to): (u16, u16)| [from.to_be_bytes(), to.to_be_bytes()].concat();
-        let icmp = if is_ipv4 { libc::IPPROTO_ICMP } else { libc::IPPROTO_ICMPV6 };
+        let icmp = if is_ipv4 {
+            libc::IPPROTO_ICMP
+        } else {
+            libc::IPPROTO_ICMPV6
+        };
         let (protocol, checksum_at, mut segment) = match self.kind {
             Kind::Tcp { flags, ports } => {
                 let rest = [0, 0, 0, 1, 0, 0, 0, 1, 5 << 4, flags, 4, 0];
                 (libc::IPPROTO_TCP, 16, [&pair(ports)[..], &rest].concat())
             }
-            Kind::Udp { ports } => (libc::IPPROTO_UDP, 6, [pair(ports), vec![0, SEGMENT as u8]].concat()),
+            Kind::Udp { ports } => (
+                libc::IPPROTO_UDP,
+                6,
+                [pair(ports), vec![0, SEGMENT as u8]].concat(),
+            ),
             Kind::EchoRequest => (icmp, 2, vec![if is_ipv4 { 8 } else { 128 }]),
             Kind::PacketTooBig => (icmp, 2, if is_ipv4 { vec![3, 4] } else { vec![2, 0] }),
         };
         segment.resize(HEADER, 0);
         segment.extend([&MARKER[..], &number.to_be_bytes()].concat());
-        let pseudo_header = [&self.addresses()[..], &[0, protocol as u8, 0, SEGMENT as u8]].concat();
-        let covered = if protocol == libc::IPPROTO_ICMP { &[][..] } else { &pseudo_header };
+        let pseudo_header = [
+            &self.addresses()[..],
+            &[0, protocol as u8, 0, SEGMENT as u8],
+        ]
+        .concat();
+        let covered = if protocol == libc::IPPROTO_ICMP {
+            &[][..]
+        } else {
+            &pseudo_header
+        };
         let sum = checksum(&[covered, &segment].concat());
         segment[checksum_at..checksum_at + 2].copy_from_slice(&sum);
         self.with_ip_header(protocol as u8, &segment)
@@ -109,8 +132,12 @@ impl Packet {
     fn with_ip_header(&self, protocol: u8, segment: &[u8]) -> Vec<u8> {
         let length = segment.len() as u8;
         if self.destination.is_ipv6() {
-            return [&[0x60, 0, 0, 0, 0, length, protocol, self.ttl][..], &self.addresses(), segment]
-                .concat();
+            return [
+                &[0x60, 0, 0, 0, 0, length, protocol, self.ttl][..],
+                &self.addresses(),
+                segment,
+            ]
+            .concat();
         }
         let start = [0x45, 0, 0, 20 + length, 0, 0, 0, 0, self.ttl, protocol];
         let sum = checksum(&[&start[..], &self.addresses()].concat());
@@ -126,9 +153,13 @@ impl Packet {
     }
 }
 
-/// The Internet checksum (RFC 1071) of an even number of bytes. It is never 0, which means "none" in UDP.
+/// The Internet checksum (RFC 1071) of an even number of bytes. It is never 0, which means "none"
+/// in UDP.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let sum: u32 = bytes.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
+    let sum: u32 = bytes
+        .chunks(2)
+        .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])))
+        .sum();
     ((0xffff - sum % 0xffff) as u16).to_be_bytes()
 }
 
@@ -141,9 +172,12 @@ impl Stranger {
         Ok(Self([open(Domain::IPV4)?, open(Domain::IPV6)?]))
     }
 
-    /// Sends an IP packet to the MAC address of `node`. The destination in its header can be another address.
+    /// Sends an IP packet to the MAC address of `node`. The destination in its header can be
+    /// another address.
     fn send(&self, packet: &[u8], node: IpAddr) -> io::Result<()> {
-        self.0[usize::from(node.is_ipv6())].send_to(packet, &SocketAddr::new(node, 0).into()).map(drop)
+        self.0[usize::from(node.is_ipv6())]
+            .send_to(packet, &SocketAddr::new(node, 0).into())
+            .map(drop)
     }
 }
 
@@ -153,9 +187,13 @@ struct Capture(Vec<Socket>);
 impl Capture {
     /// What passes the input chains of these nodes.
     fn behind_firewall(nodes: &[Node]) -> io::Result<Self> {
-        let kinds = [(Domain::IPV4, Protocol::ICMPV4), (Domain::IPV6, Protocol::ICMPV6)];
-        let kinds = kinds
-            .map(|(domain, icmp)| [Protocol::TCP, Protocol::UDP, icmp].map(|one| (domain, Type::RAW, one)));
+        let kinds = [
+            (Domain::IPV4, Protocol::ICMPV4),
+            (Domain::IPV6, Protocol::ICMPV6),
+        ];
+        let kinds = kinds.map(|(domain, icmp)| {
+            [Protocol::TCP, Protocol::UDP, icmp].map(|one| (domain, Type::RAW, one))
+        });
         Self::open(nodes, kinds.as_flattened())
     }
 
@@ -176,7 +214,8 @@ impl Capture {
         Ok(Self(sockets))
     }
 
-    /// The numbers of the packets since the last call. ICMP errors and VXLAN packets that contain one are longer.
+    /// The numbers of the packets since the last call. ICMP errors and VXLAN packets that contain
+    /// one are longer.
     fn read(&self) -> Vec<usize> {
         let (mut numbers, mut buffer) = (Vec::new(), [0; 128]);
         for mut socket in &self.0 {
@@ -193,8 +232,8 @@ impl Capture {
     }
 }
 
-/// Prepares three nodes. Other programs have the outer ports of the path checks, so that no running check has them:
-/// like a stateful firewall, the rules admit the replies to those.
+/// Prepares three nodes. Other programs have the outer ports of the path checks, so that no running
+/// check has them: like a stateful firewall, the rules admit the replies to those.
 fn start(
     sandbox: Sandbox,
     speaker: Option<Speaker>,
@@ -203,7 +242,9 @@ fn start(
     if !is_installed("nft", "nftables") {
         return Ok(None);
     }
-    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, options)? else { return Ok(None) };
+    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, options)? else {
+        return Ok(None);
+    };
     for node in cluster.lab.nodes() {
         for address in CHECK_PORTS.map(|port| (Ipv6Addr::UNSPECIFIED, port)) {
             let bind = || Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?));
@@ -218,12 +259,16 @@ fn start(
 }
 
 fn nothing_passes_the_firewall_or_multiplies_at_rest(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = start(sandbox, None, "")? else { return Ok(()) };
+    let Some(cluster) = start(sandbox, None, "")? else {
+        return Ok(());
+    };
     attack(&cluster, 0)
 }
 
 fn nothing_passes_the_firewall_or_multiplies_while_a_node_drains(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = start(sandbox, None, "")? else { return Ok(()) };
+    let Some(cluster) = start(sandbox, None, "")? else {
+        return Ok(());
+    };
     let _open = cluster.connect(2)?;
     cluster.tell(1, "move vi_1 ha2")?;
     cluster.await_holder(2)?;
@@ -236,20 +281,30 @@ fn nothing_passes_the_firewall_or_multiplies_while_a_node_drains(sandbox: Sandbo
 }
 
 fn on_all_nodes(sandbox: Sandbox, speaker: Option<Speaker>) -> Outcome {
-    let Some(cluster) = start(sandbox, speaker, "active = 'all'")? else { return Ok(()) };
+    let Some(cluster) = start(sandbox, speaker, "active = 'all'")? else {
+        return Ok(());
+    };
     cluster.await_shares(&[1, 2, 3])?;
     attack(&cluster, 3)
 }
 
 /// The kinds of packets for one source, destination and TTL.
 fn kinds() -> impl Iterator<Item = Kind> {
-    let with_ports =
-        |ports| [Kind::Tcp { flags: SYN, ports }, Kind::Tcp { flags: ACK, ports }, Kind::Udp { ports }];
-    PORTS.into_iter().flat_map(with_ports).chain([Kind::EchoRequest, Kind::PacketTooBig])
+    let with_ports = |ports| {
+        [
+            Kind::Tcp { flags: SYN, ports },
+            Kind::Tcp { flags: ACK, ports },
+            Kind::Udp { ports },
+        ]
+    };
+    PORTS
+        .into_iter()
+        .flat_map(with_ports)
+        .chain([Kind::EchoRequest, Kind::PacketTooBig])
 }
 
-/// All TTLs. An emulated machine has time for one of each kind: a client's, the ring's last and highest, a
-/// path check's.
+/// All TTLs. An emulated machine has time for one of each kind: a client's, the ring's last and
+/// highest, a path check's.
 fn ttls() -> impl Iterator<Item = u8> {
     (0..=u8::MAX).filter(|ttl| !chinthe_lab::is_emulated() || [64, 136, 200, 224].contains(ttl))
 }
@@ -257,22 +312,45 @@ fn ttls() -> impl Iterator<Item = u8> {
 /// Sends all packets to the first two nodes. `ring` is the number of nodes that pass packets on.
 fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     let nodes = cluster.lab.nodes();
-    let (stranger, admitted, seen) =
-        (Stranger::new()?, Capture::behind_firewall(nodes)?, Capture::on_interfaces(nodes)?);
+    let (stranger, admitted, seen) = (
+        Stranger::new()?,
+        Capture::behind_firewall(nodes)?,
+        Capture::on_interfaces(nodes)?,
+    );
     // Each node and IP version, with the VIP and another node's address.
     let targets = [(1, 2), (2, 1)].into_iter().flat_map(|(node, other)| {
         [0, 1].map(|version| {
-            (cluster.addresses(node)[version], cluster.vip[version], cluster.addresses(other)[version])
+            (
+                cluster.addresses(node)[version],
+                cluster.vip[version],
+                cluster.addresses(other)[version],
+            )
         })
     });
     let targets: Vec<_> = targets.collect();
-    let client = |like: IpAddr| if like.is_ipv4() { "10.0.100.77" } else { "fd00:100::77" }.parse::<IpAddr>();
+    let client = |like: IpAddr| {
+        if like.is_ipv4() {
+            "10.0.100.77"
+        } else {
+            "fd00:100::77"
+        }
+        .parse::<IpAddr>()
+    };
 
     // Without the next rule a packet does arrive, so the captures work.
     for &(node, ..) in &targets {
-        let ping = Packet { source: client(node)?, destination: node, ttl: 64, kind: Kind::EchoRequest };
+        let ping = Packet {
+            source: client(node)?,
+            destination: node,
+            ttl: 64,
+            kind: Kind::EchoRequest,
+        };
         stranger.send(&ping.encode(0), node)?;
-        cluster.lab.wait_for("an echo request to arrive", PATIENCE, || admitted.read() == [0])?;
+        cluster
+            .lab
+            .wait_for("an echo request to arrive", PATIENCE, || {
+                admitted.read() == [0]
+            })?;
     }
     seen.read();
     let rule = format!(
@@ -281,21 +359,39 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
         u64::from_be_bytes(*MARKER)
     );
     for node in nodes {
-        node.machine().command("nft").arg(format!("insert rule inet firewall input {rule}")).succeed()?;
+        node.machine()
+            .command("nft")
+            .arg(format!("insert rule inet firewall input {rule}"))
+            .succeed()?;
     }
 
     let (mut sent, mut sightings) = (Vec::new(), Vec::<usize>::new());
     for (node, vip, other) in targets {
-        let loopback = if node.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+        let loopback = if node.is_ipv4() {
+            Ipv4Addr::LOCALHOST.into()
+        } else {
+            Ipv6Addr::LOCALHOST.into()
+        };
         let sources = [client(node)?, vip, node, other, loopback];
-        let ends = sources.map(|source| (source, vip)).into_iter().chain([(vip, node)]);
-        for ((source, destination), ttl) in ends.flat_map(|ends| ttls().map(move |ttl| (ends, ttl))) {
-            for packet in kinds().map(|kind| Packet { source, destination, ttl, kind }) {
+        let ends = sources
+            .map(|source| (source, vip))
+            .into_iter()
+            .chain([(vip, node)]);
+        for ((source, destination), ttl) in ends.flat_map(|ends| ttls().map(move |ttl| (ends, ttl)))
+        {
+            for packet in kinds().map(|kind| Packet {
+                source,
+                destination,
+                ttl,
+                kind,
+            }) {
                 stranger.send(&packet.encode(sent.len() as u32), node)?;
                 sent.push(packet);
                 sightings.push(0);
             }
-            seen.read().into_iter().for_each(|number| sightings[number] += 1);
+            seen.read()
+                .into_iter()
+                .for_each(|number| sightings[number] += 1);
             if let Some(number) = admitted.read().first() {
                 return Err(format!("{:?} has passed the firewall", sent[*number]).into());
             }
@@ -303,16 +399,34 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     }
 
     // A packet is seen when it first arrives, and twice for each further step.
-    let (most, packet) = sightings.iter().zip(&sent).max_by_key(|(count, _)| **count).ok_or("no packets")?;
-    eprintln!("{} packets; at most {} steps: {packet:?}", sent.len(), most / 2);
-    assert!(most / 2 <= ring + 2, "{packet:?} has made {} steps", most / 2);
-    assert!(ring == 0 || most / 2 >= ring, "no packet has gone round the ring");
+    let (most, packet) = sightings
+        .iter()
+        .zip(&sent)
+        .max_by_key(|(count, _)| **count)
+        .ok_or("no packets")?;
+    eprintln!(
+        "{} packets; at most {} steps: {packet:?}",
+        sent.len(),
+        most / 2
+    );
+    assert!(
+        most / 2 <= ring + 2,
+        "{packet:?} has made {} steps",
+        most / 2
+    );
+    assert!(
+        ring == 0 || most / 2 >= ring,
+        "no packet has gone round the ring"
+    );
     Ok(())
 }
 
-/// A firewall may drop all packets from one interface. Through the ring they would arrive on another one.
+/// A firewall may drop all packets from one interface. Through the ring they would arrive on
+/// another one.
 fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = start(sandbox, None, "active = 'all'")? else { return Ok(()) };
+    let Some(cluster) = start(sandbox, None, "active = 'all'")? else {
+        return Ok(());
+    };
     cluster.await_shares(&[1, 2, 3])?;
     let addresses = |host| {
         format!(
@@ -325,40 +439,84 @@ fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Out
         ha1.launcher()?,
         addresses(1)
     ))?;
-    ha1.machine().command("sh").args(["-ec", &addresses(2)]).succeed()?;
+    ha1.machine()
+        .command("sh")
+        .args(["-ec", &addresses(2)])
+        .succeed()?;
     let on_other_nodes = Capture::on_interfaces(&cluster.lab.nodes()[1..])?;
-    let versions = [["10.0.100.77", "10.7.0.1", "10.7.0.2"], ["fd00:100::77", "fd07::1", "fd07::2"]];
+    let versions = [
+        ["10.0.100.77", "10.7.0.1", "10.7.0.2"],
+        ["fd00:100::77", "fd07::1", "fd07::2"],
+    ];
     for (destination, [forged, real, node]) in cluster.vip.into_iter().zip(versions) {
-        let kind = Kind::Tcp { flags: ACK, ports: (40_000, SERVICE) };
+        let kind = Kind::Tcp {
+            flags: ACK,
+            ports: (40_000, SERVICE),
+        };
         let packet = |source: &str, number| {
-            source.parse().map(|source| Packet { source, destination, ttl: 64, kind }.encode(number))
+            source.parse().map(|source| {
+                Packet {
+                    source,
+                    destination,
+                    ttl: 64,
+                    kind,
+                }
+                .encode(number)
+            })
         };
         let (packets, node) = ([packet(forged, 0)?, packet(real, 1)?], node.parse()?);
         // A real client of that network keeps its connections.
         let mut seen = BTreeSet::new();
-        cluster.lab.wait_for("the packet with the real source", PATIENCE, || {
-            packets.iter().try_for_each(|packet| stranger.send(packet, node)).expect("the link is up");
-            seen.extend(on_other_nodes.read());
-            seen.contains(&1)
-        })?;
+        cluster
+            .lab
+            .wait_for("the packet with the real source", PATIENCE, || {
+                packets
+                    .iter()
+                    .try_for_each(|packet| stranger.send(packet, node))
+                    .expect("the link is up");
+                seen.extend(on_other_nodes.read());
+                seen.contains(&1)
+            })?;
         assert_eq!(seen, [1].into(), "{destination}");
     }
     Ok(())
 }
 
 fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = start(sandbox, Some(Speaker::Bird), "")? else { return Ok(()) };
-    let (ha1, own, peer) = (cluster.node(1), cluster.addresses(1), cluster.addresses(2)[0]);
-    let (stranger, admitted) = (Stranger::new()?, Capture::behind_firewall(&cluster.lab.nodes()[..1])?);
-    let link = ha1.machine().command("ip").args(["-brief", "link", "show", "chinthe0"]).succeed()?;
-    let mac = link.split_whitespace().nth(2).ok_or("no MAC address")?.split(':');
-    let mac = mac.map(|byte| u8::from_str_radix(byte, 16)).collect::<Result<Vec<_>, _>>()?;
+    let Some(cluster) = start(sandbox, Some(Speaker::Bird), "")? else {
+        return Ok(());
+    };
+    let (ha1, own, peer) = (
+        cluster.node(1),
+        cluster.addresses(1),
+        cluster.addresses(2)[0],
+    );
+    let (stranger, admitted) = (
+        Stranger::new()?,
+        Capture::behind_firewall(&cluster.lab.nodes()[..1])?,
+    );
+    let link = ha1
+        .machine()
+        .command("ip")
+        .args(["-brief", "link", "show", "chinthe0"])
+        .succeed()?;
+    let mac = link
+        .split_whitespace()
+        .nth(2)
+        .ok_or("no MAC address")?
+        .split(':');
+    let mac = mac
+        .map(|byte| u8::from_str_radix(byte, 16))
+        .collect::<Result<Vec<_>, _>>()?;
     // The reverse path filter would hide a fault of the rules.
     crate::support::host::set(ha1.machine(), "ipv4/conf/all/rp_filter", "0")?;
 
     // As during a reload of the firewall, before the guard has noticed it.
     kill_process(ha1.guard()?, Signal::STOP)?;
-    ha1.machine().command("nft").arg("delete table inet chinthe_tunnel").succeed()?;
+    ha1.machine()
+        .command("nft")
+        .arg("delete table inet chinthe_tunnel")
+        .succeed()?;
 
     // The outer and the inner destination. The last two are the tunnel's purpose.
     let [vip, vip6] = cluster.vip;
@@ -372,14 +530,37 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
         (own[0], vip6),
     ];
     for (number, (outer, inner)) in (0..).zip(cases) {
-        let (source, ether_type) =
-            if inner.is_ipv4() { ("10.0.100.77", [8, 0]) } else { ("fd00:100::77", [0x86, 0xdd]) };
-        let ping = Packet { source: source.parse()?, destination: inner, ttl: 64, kind: Kind::EchoRequest };
-        let vxlan =
-            [&[8, 0, 0, 0, 0, 0, 77, 0][..], &mac, &[2; 6], &ether_type, &ping.encode(number)].concat();
-        let udp = [TUNNEL, TUNNEL, 8 + vxlan.len() as u16, 0].map(u16::to_be_bytes).concat();
-        let outer = Packet { source: peer, destination: outer, ..ping };
-        stranger.send(&outer.with_ip_header(libc::IPPROTO_UDP as u8, &[udp, vxlan].concat()), own[0])?;
+        let (source, ether_type) = if inner.is_ipv4() {
+            ("10.0.100.77", [8, 0])
+        } else {
+            ("fd00:100::77", [0x86, 0xdd])
+        };
+        let ping = Packet {
+            source: source.parse()?,
+            destination: inner,
+            ttl: 64,
+            kind: Kind::EchoRequest,
+        };
+        let vxlan = [
+            &[8, 0, 0, 0, 0, 0, 77, 0][..],
+            &mac,
+            &[2; 6],
+            &ether_type,
+            &ping.encode(number),
+        ]
+        .concat();
+        let udp = [TUNNEL, TUNNEL, 8 + vxlan.len() as u16, 0]
+            .map(u16::to_be_bytes)
+            .concat();
+        let outer = Packet {
+            source: peer,
+            destination: outer,
+            ..ping
+        };
+        stranger.send(
+            &outer.with_ip_header(libc::IPPROTO_UDP as u8, &[udp, vxlan].concat()),
+            own[0],
+        )?;
     }
     let mut arrived = BTreeSet::new();
     cluster.lab.wait_for("the last packet", PATIENCE, || {

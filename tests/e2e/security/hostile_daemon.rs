@@ -1,4 +1,5 @@
-//! An attacker has taken over the daemon. The test stops the real one, and speaks on its connection to the launcher.
+//! An attacker has taken over the daemon. The test stops the real one, and speaks on its connection
+//! to the launcher.
 
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -66,17 +67,27 @@ struct Attacker {
 
 impl Attacker {
     fn take_over(sandbox: Sandbox) -> Fallible<Self> {
-        let lab = scene::post(sandbox).nodes(1).config(ConfigSource::Text(CONFIG.into())).start()?;
+        let lab = scene::post(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Text(CONFIG.into()))
+            .start()?;
         let node = lab.node("ha1")?;
-        lab.wait_for("the VIP", PATIENCE, || is_ready(node) && has_address(node.machine(), VIP.into()))?;
+        lab.wait_for("the VIP", PATIENCE, || {
+            is_ready(node) && has_address(node.machine(), VIP.into())
+        })?;
         node.stop_daemon()?;
-        // The signal takes effect later. Until then the real daemon would replace a forwarder, or read a reply.
+        // The signal takes effect later. Until then the real daemon would replace a forwarder, or
+        // read a reply.
         let daemon = node.daemon()?;
-        let is_stopped =
-            || fields(daemon, "State").is_ok_and(|all| all.iter().all(|state| state.starts_with('T')));
+        let is_stopped = || {
+            fields(daemon, "State").is_ok_and(|all| all.iter().all(|state| state.starts_with('T')))
+        };
         lab.wait_for("all threads to stop", PATIENCE, is_stopped)?;
         let daemon = pidfd_open(daemon, PidfdFlags::empty())?;
-        Ok(Self { launcher: Channel::new(pidfd_getfd(daemon, 0, PidfdGetfdFlags::empty())?), lab })
+        Ok(Self {
+            launcher: Channel::new(pidfd_getfd(daemon, 0, PidfdGetfdFlags::empty())?),
+            lab,
+        })
     }
 
     fn node(&self) -> &Node {
@@ -110,7 +121,9 @@ impl Attacker {
     /// Replaces the guard or the forwarder by one that obeys the attacker.
     fn replace(&mut self, role: Role, name: &str) -> Fallible<Channel> {
         self.tell(&Request::Kill(role), None)?;
-        self.lab.wait_for("its end", PATIENCE, || self.node().processes(name).is_empty())?;
+        self.lab.wait_for("its end", PATIENCE, || {
+            self.node().processes(name).is_empty()
+        })?;
         let (channel, socket) = Channel::pair()?;
         self.tell(&Request::Start(role), Some(socket.as_fd()))?;
         Ok(channel)
@@ -132,13 +145,24 @@ impl Attacker {
         Ok(found.ok_or("no report")?)
     }
 
-    /// Fails if the node's addresses, routes, rules or conntrack entries have the foreign address or the port of SSH.
+    /// Fails if the node's addresses, routes, rules or conntrack entries have the foreign address
+    /// or the port of SSH.
     fn assert_untouched(&self) -> Outcome {
         let script = "ip address; ip route show table all; nft list ruleset; conntrack -L 2>&1";
-        let state = self.node().machine().command("sh").args(["-ec", script]).succeed()?;
+        let state = self
+            .node()
+            .machine()
+            .command("sh")
+            .args(["-ec", script])
+            .succeed()?;
         let words = || state.split([' ', '\n', '\t', '/', '=', ',']);
         assert!(!words().any(|word| word == FOREIGN.to_string()), "{state}");
-        assert!(![". 22 ", "dport 22 ", "port=22 "].iter().any(|port| state.contains(port)), "{state}");
+        assert!(
+            ![". 22 ", "dport 22 ", "port=22 "]
+                .iter()
+                .any(|port| state.contains(port)),
+            "{state}"
+        );
         Ok(())
     }
 }
@@ -149,11 +173,16 @@ fn has_tools() -> bool {
 
 fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: Sandbox) -> Outcome {
     let mut attacker = Attacker::take_over(sandbox)?;
-    let processes = |node: &Node| ["run", "daemon", "guard", "forwarder"].map(|role| node.processes(role));
+    let processes =
+        |node: &Node| ["run", "daemon", "guard", "forwarder"].map(|role| node.processes(role));
     let before = processes(attacker.node());
 
     let (_channel, unix) = Channel::pair()?;
-    let udp = attacker.node().machine().namespace().within(|| UdpSocket::bind("0.0.0.0:0"))?;
+    let udp = attacker
+        .node()
+        .machine()
+        .namespace()
+        .within(|| UdpSocket::bind("0.0.0.0:0"))?;
     for (request, attached) in [
         (Request::Start(Role::NewDaemon), Some(unix.as_fd())),
         (Request::Start(Role::OldDaemon), Some(unix.as_fd())),
@@ -180,22 +209,42 @@ fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: San
         // This one is allowed, but the daemon has the port.
         (Type::STREAM, any(80), libc::EADDRINUSE),
     ] {
-        let socket =
-            attacker.node().machine().namespace().within(|| Socket::new(Domain::IPV4, kind, None))?;
+        let socket = attacker
+            .node()
+            .machine()
+            .namespace()
+            .within(|| Socket::new(Domain::IPV4, kind, None))?;
         assert_eq!(
-            attacker.ask(&Request::Bind(address), Some(socket.as_fd()))?.err(),
+            attacker
+                .ask(&Request::Bind(address), Some(socket.as_fd()))?
+                .err(),
             Some(error),
             "{address}"
         );
-        assert!(!socket.ip_transparent_v4()?, "it could be bound to any machine's address");
+        assert!(
+            !socket.ip_transparent_v4()?,
+            "it could be bound to any machine's address"
+        );
     }
     for vip in ["vi_1", "other"] {
-        assert_eq!(attacker.ask(&Request::OpenVrrp(vip.into()), None)?.err(), Some(libc::EACCES));
+        assert_eq!(
+            attacker.ask(&Request::OpenVrrp(vip.into()), None)?.err(),
+            Some(libc::EACCES)
+        );
     }
     for request in [Request::ReadFiles, Request::WorkingFiles] {
-        let files: Files =
-            from_memory_file(attacker.ask(&request, None)?.ok().flatten().ok_or("no files")?.into())?;
-        assert_eq!(files.load().map(|(config, _)| config.services.len()).ok(), Some(2));
+        let files: Files = from_memory_file(
+            attacker
+                .ask(&request, None)?
+                .ok()
+                .flatten()
+                .ok_or("no files")?
+                .into(),
+        )?;
+        assert_eq!(
+            files.load().map(|(config, _)| config.services.len()).ok(),
+            Some(2)
+        );
         assert!(files.open("/etc/shadow".as_ref()).is_err());
     }
 
@@ -212,8 +261,11 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
     }
     let mut attacker = Attacker::take_over(sandbox)?;
     let (id, own) = (VipId(1), attacker.node().machine().address().into());
-    let sealer =
-        Keyring::new(&[7; 32], "c").sealer(seal::Channel::Guard, MemberId(1), Incarnation::default());
+    let sealer = Keyring::new(&[7; 32], "c").sealer(
+        seal::Channel::Guard,
+        MemberId(1),
+        Incarnation::default(),
+    );
     let vip = GuardVip {
         id,
         addresses: vec![VIP.into()],
@@ -232,11 +284,23 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         spread_ports: Vec::new(),
         address: own,
         instance: 1,
-        timing: Timing { interval: Duration::from_millis(100), hang_timeout: Duration::from_secs(2) },
+        timing: Timing {
+            interval: Duration::from_millis(100),
+            hang_timeout: Duration::from_secs(2),
+        },
         sealer: sealer.clone(),
     };
-    let with_vip = |vip| GuardConfig { vips: vec![vip], ..named.clone() };
-    let route = Route { to: FOREIGN, prefix: 32, via: None, metric: None, source: VIP.into() };
+    let with_vip = |vip| GuardConfig {
+        vips: vec![vip],
+        ..named.clone()
+    };
+    let route = Route {
+        to: FOREIGN,
+        prefix: 32,
+        via: None,
+        metric: None,
+        source: VIP.into(),
+    };
     let (transport, ssh) = (Transport::Tcp, SocketAddr::new(VIP.into(), SSH));
     let verdict = |report| match report {
         Report::Started => Some(true),
@@ -244,29 +308,75 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         _ => None,
     };
     for config in [
-        with_vip(GuardVip { addresses: vec![FOREIGN], ..vip.clone() }),
-        with_vip(GuardVip { subnets: vec![(VIP.into(), 1)], ..vip.clone() }),
-        with_vip(GuardVip { interface: "lo".into(), ..vip.clone() }),
-        with_vip(GuardVip { is_routed: true, ..vip }),
-        GuardConfig { routes: vec![(id, route)], ..named.clone() },
-        GuardConfig { shared_ports: vec![SharedPort { transport, address: ssh }], ..named.clone() },
-        GuardConfig { spread_ports: vec![SpreadPorts { transport, first: ssh, last: SSH }], ..named.clone() },
+        with_vip(GuardVip {
+            addresses: vec![FOREIGN],
+            ..vip.clone()
+        }),
+        with_vip(GuardVip {
+            subnets: vec![(VIP.into(), 1)],
+            ..vip.clone()
+        }),
+        with_vip(GuardVip {
+            interface: "lo".into(),
+            ..vip.clone()
+        }),
+        with_vip(GuardVip {
+            is_routed: true,
+            ..vip
+        }),
         GuardConfig {
-            timing: Timing { hang_timeout: Duration::from_secs(86_400), ..SLOWEST },
+            routes: vec![(id, route)],
+            ..named.clone()
+        },
+        GuardConfig {
+            shared_ports: vec![SharedPort {
+                transport,
+                address: ssh,
+            }],
+            ..named.clone()
+        },
+        GuardConfig {
+            spread_ports: vec![SpreadPorts {
+                transport,
+                first: ssh,
+                last: SSH,
+            }],
+            ..named.clone()
+        },
+        GuardConfig {
+            timing: Timing {
+                hang_timeout: Duration::from_secs(86_400),
+                ..SLOWEST
+            },
             ..named.clone()
         },
     ] {
         let mut guard = attacker.replace(Role::Guard, "guard")?;
         guard.send(&Order::Start(config.clone()), None)?;
-        assert!(!attacker.expect(&mut guard, verdict)?, "the guard has started with {config:?}");
+        assert!(
+            !attacker.expect(&mut guard, verdict)?,
+            "the guard has started with {config:?}"
+        );
     }
 
     // The guard removes only what a guard has added.
-    let subnet = Route { to: [192, 168, 56, 0].into(), prefix: 24, source: own, ..route };
-    let remover = GuardConfig { former_addresses: vec![own], former_routes: vec![subnet], ..named.clone() };
+    let subnet = Route {
+        to: [192, 168, 56, 0].into(),
+        prefix: 24,
+        source: own,
+        ..route
+    };
+    let remover = GuardConfig {
+        former_addresses: vec![own],
+        former_routes: vec![subnet],
+        ..named.clone()
+    };
     let mut guard = attacker.replace(Role::Guard, "guard")?;
     guard.send(&Order::Start(remover), None)?;
-    assert!(attacker.expect(&mut guard, verdict)?, "the file names this VIP");
+    assert!(
+        attacker.expect(&mut guard, verdict)?,
+        "the file names this VIP"
+    );
     let (mac, forever) = (Mac([2; 6]), Time::from_nanos(u64::MAX));
     let mut orders = vec![
         Order::SetPeers(FOREIGN, vec![(FOREIGN, SSH).into()]),
@@ -274,29 +384,58 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         Order::SetNodes([mac].into()),
         Order::SetForwarding(false),
         Order::ListDroppingChains,
-        Order::Start(GuardConfig { routes: vec![(id, route)], ..named }),
+        Order::Start(GuardConfig {
+            routes: vec![(id, route)],
+            ..named
+        }),
     ];
     for id in [VipId(2), id] {
-        orders
-            .push(Order::SetShares(id, Some(Shares { nodes: vec![mac], steps: u8::MAX, holder: Some(mac) })));
+        orders.push(Order::SetShares(
+            id,
+            Some(Shares {
+                nodes: vec![mac],
+                steps: u8::MAX,
+                holder: Some(mac),
+            }),
+        ));
         orders.push(Order::TryNeighbour(id, FOREIGN));
         let for_vip = [
             VipOrder::Release { drain: true },
-            VipOrder::SetRing(Ring { next: Some(mac), steps: u8::MAX, is_in_doubt: true }),
-            VipOrder::Route { until: Some(forever) },
+            VipOrder::SetRing(Ring {
+                next: Some(mac),
+                steps: u8::MAX,
+                is_in_doubt: true,
+            }),
+            VipOrder::Route {
+                until: Some(forever),
+            },
             VipOrder::Probe(ProbeTarget::ALL, forever),
-            VipOrder::Hold { until: forever, term: u32::MAX, opens_fence: true },
+            VipOrder::Hold {
+                until: forever,
+                term: u32::MAX,
+                opens_fence: true,
+            },
             VipOrder::Announce { restart: true },
         ];
         orders.extend(for_vip.map(|order| Order::Vip(id, order)));
     }
     orders.push(Order::RequestHeartbeat);
-    orders.iter().try_for_each(|order| guard.send(order, None))?;
-    attacker.expect(&mut guard, |report| matches!(report, Report::Waiting).then_some(()))?;
+    orders
+        .iter()
+        .try_for_each(|order| guard.send(order, None))?;
+    attacker.expect(&mut guard, |report| {
+        matches!(report, Report::Waiting).then_some(())
+    })?;
     attacker.assert_untouched()?;
     let machine = attacker.node().machine();
     assert!(has_address(machine, own));
-    assert!(machine.command("ip").arg("route").succeed()?.contains("192.168.56.0/24"));
+    assert!(
+        machine
+            .command("ip")
+            .arg("route")
+            .succeed()?
+            .contains("192.168.56.0/24")
+    );
     Ok(())
 }
 
@@ -306,7 +445,10 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     }
     let mut attacker = Attacker::take_over(sandbox)?;
     let own: IpAddr = attacker.node().machine().address().into();
-    let (service, web1) = (SocketAddr::new(VIP.into(), 81), SocketAddr::from(([192, 168, 56, 11], 80)));
+    let (service, web1) = (
+        SocketAddr::new(VIP.into(), 81),
+        SocketAddr::from(([192, 168, 56, 11], 80)),
+    );
     let peer = IpAddr::from([192, 168, 56, 22]);
     let desired = |address, backend| DesiredState {
         frontends: vec![Frontend {
@@ -328,16 +470,26 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         (service, (web1.ip(), SSH).into()),
     ];
     let others = [
-        DesiredState { interfaces: ["lo".into()].into(), ..desired(service, web1) },
-        DesiredState { longest_lease: Duration::MAX, ..desired(service, web1) },
+        DesiredState {
+            interfaces: ["lo".into()].into(),
+            ..desired(service, web1)
+        },
+        DesiredState {
+            longest_lease: Duration::MAX,
+            ..desired(service, web1)
+        },
     ];
-    for state in unnamed.map(|(address, backend)| desired(address, backend)).into_iter().chain(others) {
+    for state in unnamed
+        .map(|(address, backend)| desired(address, backend))
+        .into_iter()
+        .chain(others)
+    {
         let mut forwarder = attacker.replace(Role::Forwarder, "forwarder")?;
         forwarder.send(&forwarding::Order::SetDesiredState(state), None)?;
         attacker.expect(&mut forwarder, |report| match report {
-            ForwarderReport::State(state) => {
-                state.missing.filter(|missing| missing.reason.contains("configuration"))
-            }
+            ForwarderReport::State(state) => state
+                .missing
+                .filter(|missing| missing.reason.contains("configuration")),
             _ => None,
         })?;
         attacker.assert_untouched()?;
@@ -347,7 +499,10 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     let mut forwarder = attacker.replace(Role::Forwarder, "forwarder")?;
     let udp = UdpSocket::bind("0.0.0.0:0")?;
     forwarder.send(&forwarding::Order::UseSpareOwner, Some(udp.as_fd()))?;
-    forwarder.send(&forwarding::Order::SetDesiredState(desired(service, web1)), None)?;
+    forwarder.send(
+        &forwarding::Order::SetDesiredState(desired(service, web1)),
+        None,
+    )?;
     let stream = attacker.expect(&mut forwarder, |report| match report {
         ForwarderReport::Send { message, .. } => match postcard::from_bytes(&message) {
             Ok(Message::Start { stream }) => Some(stream),
@@ -356,7 +511,10 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         _ => None,
     })?;
     // Another machine can be a former backend, but this host can't.
-    let replicas = unnamed[..3].iter().copied().chain([(service, (own, SSH).into()), (service, web1)]);
+    let replicas = unnamed[..3]
+        .iter()
+        .copied()
+        .chain([(service, (own, SSH).into()), (service, web1)]);
     let connections = (5000..).zip(replicas).map(|(port, (frontend, backend))| {
         Change::Open(Connection {
             client: ([10, 0, 0, 1], port).into(),
@@ -365,18 +523,41 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
             source_port: port,
         })
     });
-    let changes =
-        [Change::Held([VIP.into(), own, FOREIGN].into()), Change::Begin].into_iter().chain(connections);
-    let message =
-        Message::Changes { stream, number: 0, changes: changes.chain([Change::Complete]).collect() };
+    let changes = [
+        Change::Held([VIP.into(), own, FOREIGN].into()),
+        Change::Begin,
+    ]
+    .into_iter()
+    .chain(connections);
+    let message = Message::Changes {
+        stream,
+        number: 0,
+        changes: changes.chain([Change::Complete]).collect(),
+    };
     for message in [vec![0xff; 100], postcard::to_stdvec(&message)?] {
-        forwarder.send(&forwarding::Order::Deliver { from: peer, message }, None)?;
+        forwarder.send(
+            &forwarding::Order::Deliver {
+                from: peer,
+                message,
+            },
+            None,
+        )?;
     }
-    let entries =
-        || attacker.node().machine().command("conntrack").args(["-L", "--src", "10.0.0.1"]).succeed();
+    let entries = || {
+        attacker
+            .node()
+            .machine()
+            .command("conntrack")
+            .args(["-L", "--src", "10.0.0.1"])
+            .succeed()
+    };
     let has_named = || entries().is_ok_and(|entries| entries.contains("sport=5004"));
-    attacker.lab.wait_for("the entry that the file allows", PATIENCE, has_named)?;
+    attacker
+        .lab
+        .wait_for("the entry that the file allows", PATIENCE, has_named)?;
     attacker.assert_untouched()?;
     forwarder.send(&forwarding::Order::Stop, None)?;
-    Ok(attacker.lab.wait_for("its end", PATIENCE, || attacker.node().processes("forwarder").is_empty())?)
+    Ok(attacker.lab.wait_for("its end", PATIENCE, || {
+        attacker.node().processes("forwarder").is_empty()
+    })?)
 }

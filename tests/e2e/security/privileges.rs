@@ -33,7 +33,9 @@ pub(crate) fn fields(process: Pid, field: &str) -> Result<Vec<String>, Box<dyn s
     let mut values = Vec::new();
     for thread in fs::read_dir(format!("/proc/{process}/task"))? {
         let status = fs::read_to_string(thread?.path().join("status"))?;
-        let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let value = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         values.push(value.unwrap_or_default().trim().to_owned());
     }
     Ok(values)
@@ -53,19 +55,39 @@ fn only_launcher_and_guard_have_some_after_the_start(sandbox: Sandbox) -> Outcom
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     let (daemon, guard) = (ha1.daemon()?, ha1.guard()?);
-    assert!(fields(daemon, "CapPrm")?.len() > 5, "the daemon has its threads");
-    assert!(capabilities(daemon)?.iter().all(|set| *set == 0), "the daemon has capabilities");
-    assert!(capabilities(guard)?.iter().all(|set| set & !GUARD_CAPABILITIES == 0), "the guard has too many");
+    assert!(
+        fields(daemon, "CapPrm")?.len() > 5,
+        "the daemon has its threads"
+    );
+    assert!(
+        capabilities(daemon)?.iter().all(|set| *set == 0),
+        "the daemon has capabilities"
+    );
+    assert!(
+        capabilities(guard)?
+            .iter()
+            .all(|set| set & !GUARD_CAPABILITIES == 0),
+        "the guard has too many"
+    );
     [daemon, guard].into_iter().try_for_each(assert_confined)
 }
 
 /// The process can't gain privileges, has a seccomp filter, and is not the host's root.
 fn assert_confined(process: Pid) -> Outcome {
-    assert!(fields(process, "NoNewPrivs")?.iter().all(|value| value == "1"));
+    assert!(
+        fields(process, "NoNewPrivs")?
+            .iter()
+            .all(|value| value == "1")
+    );
     assert!(fields(process, "Seccomp")?.iter().all(|value| value == "2"));
     // In a user namespace there is only root.
     if fs::read_to_string("/proc/self/uid_map")?.contains("4294967295") {
-        assert!(fields(process, "Uid")?.iter().all(|ids| !ids.split('\t').any(|id| id == "0")), "it is root");
+        assert!(
+            fields(process, "Uid")?
+                .iter()
+                .all(|ids| !ids.split('\t').any(|id| id == "0")),
+            "it is root"
+        );
     }
     Ok(())
 }
@@ -73,18 +95,39 @@ fn assert_confined(process: Pid) -> Outcome {
 fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
-    assert!(capabilities(forwarder)?.iter().all(|set| set & !NET_ADMIN == 0), "it has too many");
+    assert!(
+        capabilities(forwarder)?
+            .iter()
+            .all(|set| set & !NET_ADMIN == 0),
+        "it has too many"
+    );
     assert_confined(forwarder)?;
-    let raw_sockets =
-        scene.node("ha1")?.machine().command("ss").args(["--raw", "--packet", "-ap"]).succeed()?;
-    assert!(!raw_sockets.contains(&format!("pid={forwarder},")), "{raw_sockets}");
+    let raw_sockets = scene
+        .node("ha1")?
+        .machine()
+        .command("ss")
+        .args(["--raw", "--packet", "-ap"])
+        .succeed()?;
+    assert!(
+        !raw_sockets.contains(&format!("pid={forwarder},")),
+        "{raw_sockets}"
+    );
     // The kernel continues without it, and another one starts.
     let began = Instant::now();
     kill_process(forwarder, Signal::KILL)?;
-    let is_new = || scene.node("ha1").and_then(Node::forwarder).is_ok_and(|other| other != forwarder);
+    let is_new = || {
+        scene
+            .node("ha1")
+            .and_then(Node::forwarder)
+            .is_ok_and(|other| other != forwarder)
+    };
     scene.lab.wait_for("another forwarder", PATIENCE, is_new)?;
     let since = Instant::now();
-    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
+    scene
+        .lab
+        .wait_for("the client to be served", PATIENCE, || {
+            scene.client.answered_since(since)
+        })?;
     assert_eq!(scene.client.tally(began).failed(), 0);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     Ok(())
@@ -93,13 +136,25 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
 /// As with the systemd unit, the daemon keeps the user that it starts with.
 fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Outcome {
     // A user namespace has no other user, and forbids the change of groups that `user` causes.
-    let user = if sandbox.user_namespace() { "" } else { "user = 'root'" };
+    let user = if sandbox.user_namespace() {
+        ""
+    } else {
+        "user = 'root'"
+    };
     let config = ConfigSource::Text(format!("{user}\n{POST}"));
     let scene = Scene::of(scene::post(sandbox).nodes(1).config(config))?;
     let ha1 = scene.node("ha1")?;
     let mut reader = ha1.machine().command("setpriv");
-    reader.args(["--bounding-set=-all", "--inh-caps=-all", "head", "--bytes=0"]);
-    let refusal = reader.arg(format!("/proc/{}/mem", ha1.daemon()?)).env("LC_ALL", "C").exit_with(&[1])?;
+    reader.args([
+        "--bounding-set=-all",
+        "--inh-caps=-all",
+        "head",
+        "--bytes=0",
+    ]);
+    let refusal = reader
+        .arg(format!("/proc/{}/mem", ha1.daemon()?))
+        .env("LC_ALL", "C")
+        .exit_with(&[1])?;
     assert!(refusal.contains("Permission denied"), "{refusal}");
     Ok(())
 }
@@ -107,19 +162,37 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
 fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    fs::write(ha1.config(), POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""))?;
-    fs::set_permissions(ha1.config(), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+    fs::write(
+        ha1.config(),
+        POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
+    )?;
+    fs::set_permissions(
+        ha1.config(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o600),
+    )?;
     host::prepare(ha1)?;
-    ha1.command().args(["reload", "--config"]).arg(ha1.config()).succeed()?;
+    ha1.command()
+        .args(["reload", "--config"])
+        .arg(ha1.config())
+        .succeed()?;
     let address = (ha1.machine().address(), 81);
     let client = scene.lab.machine("client")?.namespace();
-    let connect = || client.within(|| std::net::TcpStream::connect(address)).is_ok();
-    Ok(scene.lab.wait_for("port 81 to be open", PATIENCE, connect)?)
+    let connect = || {
+        client
+            .within(|| std::net::TcpStream::connect(address))
+            .is_ok()
+    };
+    Ok(scene
+        .lab
+        .wait_for("port 81 to be open", PATIENCE, connect)?)
 }
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     const NOBODY: u32 = 65534;
-    let (theirs, private) = (sandbox.folder().join("theirs"), sandbox.folder().join("private"));
+    let (theirs, private) = (
+        sandbox.folder().join("theirs"),
+        sandbox.folder().join("private"),
+    );
     fs::create_dir(&theirs)?;
     fs::DirBuilder::new().mode(0o700).create(&private)?;
     if chown(&theirs, Some(NOBODY), None).is_err() {
@@ -133,7 +206,9 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     symlink(&private, theirs.join("link"))?;
     ha1.start_with(|command| {
         command.env("CHINTHE_SECRET_FILE", theirs.join("secret"));
-        command.args(["run", "--node", "ha1", "--config"]).arg(ha1.config());
+        command
+            .args(["run", "--node", "ha1", "--config"])
+            .arg(ha1.config());
     })?;
     lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
     let assert_refused = |command: &str| -> Outcome {
@@ -147,28 +222,49 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     assert_refused("reload")?;
     assert_refused("upgrade")?;
     fs::remove_file(theirs.join("secret.new"))?;
-    for option in ["token_file = '{}/link/file'", "socket = '{}/link/new/admin.sock'"] {
+    for option in [
+        "token_file = '{}/link/file'",
+        "socket = '{}/link/new/admin.sock'",
+    ] {
         let option = option.replace("{}", &theirs.to_string_lossy());
         fs::write(ha1.config(), format!("{POST}\n[admin]\n{option}\n"))?;
         assert_refused("upgrade")?;
     }
-    symlink(ha1.machine().run_folder().join("admin.sock"), theirs.join("admin.sock"))?;
-    let refusal =
-        ha1.command().args(["status", "--socket"]).arg(theirs.join("admin.sock")).exit_with(&[1])?;
+    symlink(
+        ha1.machine().run_folder().join("admin.sock"),
+        theirs.join("admin.sock"),
+    )?;
+    let refusal = ha1
+        .command()
+        .args(["status", "--socket"])
+        .arg(theirs.join("admin.sock"))
+        .exit_with(&[1])?;
     assert!(refusal.contains("root does not follow"), "{refusal}");
-    assert_eq!(fs::read_dir(&private)?.count(), 1, "root has created a file behind the link");
+    assert_eq!(
+        fs::read_dir(&private)?.count(),
+        1,
+        "root has created a file behind the link"
+    );
     Ok(())
 }
 
 fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
-    let file = |access: &str| format!("{POST}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n");
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Text(file("read"))))?;
+    let file =
+        |access: &str| format!("{POST}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n");
+    let scene = Scene::of(
+        scene::post(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Text(file("read"))),
+    )?;
     let ha1 = scene.node("ha1")?;
-    // A socket that keeps its inode was never closed. The beacons' port is open to all users anyway.
+    // A socket that keeps its inode was never closed. The beacons' port is open to all users
+    // anyway.
     let sockets = || -> Result<BTreeSet<String>, Box<dyn std::error::Error>> {
         let listing = ha1.machine().command("ss").arg("-Hltune").succeed()?;
         let own = listing.lines().filter(|line| {
-            [":80 ", ":7780 ", ":7782 ", "127.0.0.1:7781 "].iter().any(|port| line.contains(port))
+            [":80 ", ":7780 ", ":7782 ", "127.0.0.1:7781 "]
+                .iter()
+                .any(|port| line.contains(port))
         });
         Ok(own
             .filter_map(|line| line.split(' ').find(|word| word.starts_with("ino:")))
@@ -177,13 +273,19 @@ fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
     };
     let before = sockets()?;
     assert!(before.len() >= 4, "{before:?}");
-    for (command, access) in [("upgrade", "read"), ("reload", "metrics"), ("upgrade", "read")] {
+    for (command, access) in [
+        ("upgrade", "read"),
+        ("reload", "metrics"),
+        ("upgrade", "read"),
+    ] {
         fs::write(ha1.config(), file(access))?;
         ha1.command().arg(command).succeed()?;
         assert_eq!(sockets()?, before, "{command}");
     }
     let address = format!("{}:7782", ha1.machine().address());
-    ha1.command().args(["events", "--admin", &address]).succeed()?;
+    ha1.command()
+        .args(["events", "--admin", &address])
+        .succeed()?;
     Ok(())
 }
 
@@ -203,8 +305,12 @@ fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
     scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
-    scene.lab.wait_for("another daemon", PATIENCE, || ha1.daemon().is_ok_and(|other| other != daemon))?;
-    scene.lab.wait_for("it to be ready", PATIENCE, || is_ready(ha1))?;
+    scene.lab.wait_for("another daemon", PATIENCE, || {
+        ha1.daemon().is_ok_and(|other| other != daemon)
+    })?;
+    scene
+        .lab
+        .wait_for("it to be ready", PATIENCE, || is_ready(ha1))?;
     assert_eq!(ha1.launcher()?, launcher);
     Ok(scene.await_home()?)
 }

@@ -14,13 +14,20 @@ use crate::support::program::Program;
 use crate::support::reload::answers;
 use crate::support::scene::{self, PATIENCE, Scene, transitions};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(a_rotation_waits_for_all_nodes_and_causes_no_transition)];
+pub(super) const TESTS: &[Test] = &[test_fn!(
+    a_rotation_waits_for_all_nodes_and_causes_no_transition
+)];
 
 /// Starts `chinthe secret rotate`.
 fn rotate(node: &Node, secret: &[u8]) -> Result<Child, Box<dyn std::error::Error>> {
     let mut command = node.command();
-    command.args(["secret", "rotate", "-", "--config"]).arg(node.config());
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    command
+        .args(["secret", "rotate", "-", "--config"])
+        .arg(node.config());
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
     child.stdin.take().ok_or("no input")?.write_all(secret)?;
     Ok(child)
 }
@@ -29,7 +36,10 @@ fn rotate(node: &Node, secret: &[u8]) -> Result<Child, Box<dyn std::error::Error
 fn interrupt(mut rotation: Child, late: &str) -> Outcome {
     let mut line = String::new();
     BufReader::new(rotation.stdout.as_mut().ok_or("no output")?).read_line(&mut line)?;
-    assert_eq!(line, format!("waiting for `{late}` to accept the new secret\n"));
+    assert_eq!(
+        line,
+        format!("waiting for `{late}` to accept the new secret\n")
+    );
     rotation.kill()?;
     Ok(rotation.wait().map(drop)?)
 }
@@ -37,15 +47,25 @@ fn interrupt(mut rotation: Child, late: &str) -> Outcome {
 /// Waits until this many nodes report that they accept two secrets, and both are alive.
 fn await_change(scene: &Scene, expected: usize) -> Outcome {
     for node in scene.lab.nodes() {
-        scene.lab.wait_for(&format!("{} to know of {expected} changes", node.name()), PATIENCE, || {
-            let changes = problems(node).unwrap_or_default();
-            let is_alive = |member: &serde_json::Value| member["state"] == "alive";
-            changes.iter().filter(|(kind, _)| kind == "secret_changes").count() == expected
-                && changes.iter().all(|(kind, _)| kind == "secret_changes")
-                && node.status().is_ok_and(|status| {
-                    status["members"].as_array().is_some_and(|members| members.iter().all(is_alive))
-                })
-        })?;
+        scene.lab.wait_for(
+            &format!("{} to know of {expected} changes", node.name()),
+            PATIENCE,
+            || {
+                let changes = problems(node).unwrap_or_default();
+                let is_alive = |member: &serde_json::Value| member["state"] == "alive";
+                changes
+                    .iter()
+                    .filter(|(kind, _)| kind == "secret_changes")
+                    .count()
+                    == expected
+                    && changes.iter().all(|(kind, _)| kind == "secret_changes")
+                    && node.status().is_ok_and(|status| {
+                        status["members"]
+                            .as_array()
+                            .is_some_and(|members| members.iter().all(is_alive))
+                    })
+            },
+        )?;
     }
     Ok(())
 }
@@ -55,20 +75,28 @@ fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> 
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     await_change(&scene, 0)?;
     let (before, began) = (transitions(ha1)? + transitions(ha2)?, Instant::now());
-    let (old, new) = (fs::read(ha1.secret())?, ha1.command().arg("secret").succeed()?.into_bytes());
+    let (old, new) = (
+        fs::read(ha1.secret())?,
+        ha1.command().arg("secret").succeed()?.into_bytes(),
+    );
     assert_eq!(rotate(ha1, b"too short")?.wait()?.code(), Some(1));
     assert!(!next_secret_path(ha1.secret()).exists());
 
     // By mistake the nodes get different secrets.
     interrupt(rotate(ha1, &new)?, "ha2")?;
     await_change(&scene, 1)?;
-    interrupt(rotate(ha2, ha2.command().arg("secret").succeed()?.as_bytes())?, "ha1")?;
+    interrupt(
+        rotate(ha2, ha2.command().arg("secret").succeed()?.as_bytes())?,
+        "ha1",
+    )?;
     await_change(&scene, 2)?;
     assert!(fs::read(ha1.secret())? == old && fs::read(ha2.secret())? == old);
 
     // ha2 uses the new secret first. After further reloads it still accepts the old one.
     let mut first = rotate(ha2, &new)?;
-    scene.lab.wait_for("ha2 to use it", PATIENCE, || fs::read(ha2.secret()).is_ok_and(|used| used == new))?;
+    scene.lab.wait_for("ha2 to use it", PATIENCE, || {
+        fs::read(ha2.secret()).is_ok_and(|used| used == new)
+    })?;
     first.kill()?;
     first.wait()?;
     for _ in 0..2 {

@@ -37,7 +37,8 @@ const BEACONS: u16 = 7781;
 /// The multicast group of beacons.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 77, 81);
 
-/// How often two nodes start together. Without a rule for this case, both take the VIP in three of ten starts.
+/// How often two nodes start together. Without a rule for this case, both take the VIP in three of
+/// ten starts.
 const ROUNDS: usize = 10;
 
 /// False datagrams per second, if `CHINTHE_FLOOD` sets no other number.
@@ -66,8 +67,10 @@ fn account(scene: &Scene) -> Result<Vec<(f64, f64, String)>, LabError> {
         let alive = sum(node, "chinthe_cluster_members", &["state=\"alive\""])?;
         let status = node.status()?;
         let members = status["members"].as_array().cloned().unwrap_or_default();
-        let members: Vec<String> =
-            members.iter().map(|m| format!("{} at {}", m["name"], m["address"])).collect();
+        let members: Vec<String> = members
+            .iter()
+            .map(|m| format!("{} at {}", m["name"], m["address"]))
+            .collect();
         Ok((transitions, alive, members.join(", ")))
     };
     ["ha1", "ha2"].into_iter().map(account).collect()
@@ -75,11 +78,22 @@ fn account(scene: &Scene) -> Result<Vec<(f64, f64, String)>, LabError> {
 
 /// The number of datagrams that a node rejected for `reason`.
 fn rejected(node: &Node, reason: &str) -> f64 {
-    sum(node, "chinthe_peer_messages_rejected_total", &[&format!("reason=\"{reason}\"")]).unwrap_or_default()
+    sum(
+        node,
+        "chinthe_peer_messages_rejected_total",
+        &[&format!("reason=\"{reason}\"")],
+    )
+    .unwrap_or_default()
 }
 
-/// Waits until ha1 and ha2 have each rejected at least `some` datagrams, and checks that nothing else has changed.
-fn assert_refused(scene: &Scene, reason: &str, some: f64, deed: impl FnOnce() -> Outcome) -> Outcome {
+/// Waits until ha1 and ha2 have each rejected at least `some` datagrams, and checks that nothing
+/// else has changed.
+fn assert_refused(
+    scene: &Scene,
+    reason: &str,
+    some: f64,
+    deed: impl FnOnce() -> Outcome,
+) -> Outcome {
     let before = account(scene)?;
     let nodes = [scene.node("ha1")?, scene.node("ha2")?];
     let counted = nodes.map(|node| rejected(node, reason));
@@ -87,7 +101,9 @@ fn assert_refused(scene: &Scene, reason: &str, some: f64, deed: impl FnOnce() ->
     deed()?;
     for (node, before) in nodes.into_iter().zip(counted) {
         let what = format!("{} to refuse it: {reason}", node.name());
-        scene.lab.wait_for(&what, PATIENCE, || rejected(node, reason) >= before + some)?;
+        scene
+            .lab
+            .wait_for(&what, PATIENCE, || rejected(node, reason) >= before + some)?;
     }
     assert_eq!(account(scene)?, before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -98,13 +114,21 @@ fn assert_refused(scene: &Scene, reason: &str, some: f64, deed: impl FnOnce() ->
 
 /// Writes another secret beside the configuration of `node`.
 fn wrong_secret(node: &Node) -> io::Result<PathBuf> {
-    // The lab's secret is random. A datagram names its secret by one byte, and counts as forged if that byte is the right one.
+    // The lab's secret is random. A datagram names its secret by one byte, and counts as forged if
+    // that byte is the right one.
     let key_id = |secret: &str| secret_id(secret.trim().as_bytes()).to_be_bytes()[0];
     let right = key_id(&fs::read_to_string(node.secret())?);
-    let mut secrets = (0..10).map(|number| format!("secret {number} of another cluster, and a long one"));
-    let wrong = secrets.find(|secret| key_id(secret) != right).expect("these secrets have different ids");
+    let mut secrets =
+        (0..10).map(|number| format!("secret {number} of another cluster, and a long one"));
+    let wrong = secrets
+        .find(|secret| key_id(secret) != right)
+        .expect("these secrets have different ids");
     let path = node.config().with_extension("secret");
-    let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&path)?;
+    let mut file = fs::OpenOptions::new()
+        .create_new(true)
+        .write(true)
+        .mode(0o600)
+        .open(&path)?;
     file.write_all(wrong.as_bytes())?;
     Ok(path)
 }
@@ -132,7 +156,10 @@ fn a_node_with_a_wrong_secret_changes_nothing(sandbox: Sandbox) -> Outcome {
 fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let scene = start_with_a_third(sandbox)?;
     let ha3 = scene.node("ha3")?;
-    fs::write(ha3.config(), POST.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"))?;
+    fs::write(
+        ha3.config(),
+        POST.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
+    )?;
     assert_refused(&scene, "cluster", 20.0, || Ok(ha3.start()?))
 }
 
@@ -151,24 +178,38 @@ fn of_two_nodes_without_communication_one_takes_the_vip(sandbox: Sandbox) -> Out
 }
 
 fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) -> Outcome {
-    of_two_strangers_one_takes(sandbox, Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69).into())
+    of_two_strangers_one_takes(
+        sandbox,
+        Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69).into(),
+    )
 }
 
-/// Two nodes with different secrets start together, again and again. They only notice each other's ARP or ND packets.
+/// Two nodes with different secrets start together, again and again. They only notice each other's
+/// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
-    let text = POST.replace(&format!("address = \"{VIP}\""), &format!("address = \"{vip}\""));
-    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let text = POST.replace(
+        &format!("address = \"{VIP}\""),
+        &format!("address = \"{vip}\""),
+    );
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(text))
+        .without_daemons()
+        .start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let secret = wrong_secret(ha2)?;
     let monitor = lab.arp_monitor(vip)?;
     for _ in 0..ROUNDS {
         ha1.start()?;
         start_with_secret(ha2, &secret)?;
-        lab.wait_for("both to be ready", PATIENCE, || is_ready(ha1) && is_ready(ha2))?;
+        lab.wait_for("both to be ready", PATIENCE, || {
+            is_ready(ha1) && is_ready(ha2)
+        })?;
         lab.wait_for("a node to answer", PATIENCE, || monitor.holder().is_some())?;
         // If the other one takes the VIP as well, it does so within a few milliseconds.
         let requests = monitor.requests();
-        lab.wait_for("further requests", PATIENCE, || monitor.requests() >= requests + 20)?;
+        lab.wait_for("further requests", PATIENCE, || {
+            monitor.requests() >= requests + 20
+        })?;
         assert_eq!(monitor.double_answers(), 0, "{:?}", monitor.doubles());
         for node in [ha1, ha2] {
             node.terminate()?;
@@ -182,17 +223,24 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
 fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let scene = start_with_a_third(sandbox)?;
     let ha3 = scene.node("ha3")?;
-    let (own, others) = (format!("{name} = \"{address}\""), format!("{name} = \"192.168.56.23\""));
+    let (own, others) = (
+        format!("{name} = \"{address}\""),
+        format!("{name} = \"192.168.56.23\""),
+    );
     fs::write(ha3.config(), POST.replace(&own, &others))?;
     let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
     let began = Instant::now();
     ha3.start_with(|command| {
-        command.args(["run", "--node", name, "--config"]).arg(ha3.config());
+        command
+            .args(["run", "--node", name, "--config"])
+            .arg(ha3.config());
     })?;
     let real = scene.node(name)?;
     let what = format!("{name} to refuse its own name");
-    scene.lab.wait_for(&what, PATIENCE, || rejected(real, "own") >= 20.0)?;
+    scene
+        .lab
+        .wait_for(&what, PATIENCE, || rejected(real, "own") >= 20.0)?;
     assert_eq!((transitions("ha1")?, transitions("ha2")?), before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -211,7 +259,9 @@ fn a_second_node_of_the_backups_name_changes_nothing(sandbox: Sandbox) -> Outcom
 fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let client = scene.lab.machine("client")?;
-    let socket = client.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let socket = client
+        .namespace()
+        .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     let targets = |scene: &Scene| -> Result<Vec<SocketAddrV4>, LabError> {
         let mut targets = vec![SocketAddrV4::new(GROUP, BEACONS)];
         for name in ["ha1", "ha2"] {
@@ -232,7 +282,9 @@ fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
         }
         Ok(())
     };
-    assert_refused(&scene, "short", 50.0, || send(&mut |random| random.bytes(30)))?;
+    assert_refused(&scene, "short", 50.0, || {
+        send(&mut |random| random.bytes(30))
+    })?;
     assert_refused(&scene, "version", 50.0, || {
         send(&mut |random| {
             let mut bytes = random.bytes(1200);
@@ -248,15 +300,29 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     // Captured on both nodes: advertisements in both directions, and the holder's beacons.
     let mut recorded = Vec::new();
-    let mut sniffers = [Sniffer::at(scene.lab.machine("ha1")?)?, Sniffer::at(scene.lab.machine("ha2")?)?];
-    scene.lab.wait_for("datagrams on each channel", PATIENCE, || {
-        for sniffer in &mut sniffers {
-            recorded.extend(sniffer.heard().into_iter().filter(|packet| !packet.payload.is_empty()));
-        }
-        [ADVERTISEMENTS, BEACONS].iter().all(|port| recorded.iter().filter(|p| p.port == *port).count() > 20)
-    })?;
+    let mut sniffers = [
+        Sniffer::at(scene.lab.machine("ha1")?)?,
+        Sniffer::at(scene.lab.machine("ha2")?)?,
+    ];
+    scene
+        .lab
+        .wait_for("datagrams on each channel", PATIENCE, || {
+            for sniffer in &mut sniffers {
+                recorded.extend(
+                    sniffer
+                        .heard()
+                        .into_iter()
+                        .filter(|packet| !packet.payload.is_empty()),
+                );
+            }
+            [ADVERTISEMENTS, BEACONS]
+                .iter()
+                .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 20)
+        })?;
     let client = scene.lab.machine("client")?;
-    let socket = client.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let socket = client
+        .namespace()
+        .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     // The client sends them from its own address.
     assert_refused(&scene, "route", 10.0, || {
         for _ in 0..5 {
@@ -281,23 +347,40 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// Recorded datagrams of all channels: repeated, to another node, back to their sender, and with changed bits.
+/// Recorded datagrams of all channels: repeated, to another node, back to their sender, and with
+/// changed bits.
 fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Outcome {
     let number = |name| env::var(name).ok().and_then(|number| number.parse().ok());
     let rate = number("CHINTHE_FLOOD").unwrap_or(FLOOD);
     let seconds = f64::from(number("CHINTHE_FLOOD_SECONDS").unwrap_or(FLOOD_SECONDS));
     let scene = start_with_a_third(sandbox)?;
     scene.await_home()?;
-    let mut sniffers = [Sniffer::at(scene.lab.machine("ha1")?)?, Sniffer::at(scene.lab.machine("ha2")?)?];
+    let mut sniffers = [
+        Sniffer::at(scene.lab.machine("ha1")?)?,
+        Sniffer::at(scene.lab.machine("ha2")?)?,
+    ];
     let mut recorded = Vec::new();
-    scene.lab.wait_for("datagrams on each channel", PATIENCE, || {
-        recorded
-            .extend(sniffers.iter_mut().flat_map(Sniffer::heard).filter(|packet| !packet.payload.is_empty()));
-        [ADVERTISEMENTS, BEACONS].iter().all(|port| recorded.iter().filter(|p| p.port == *port).count() > 50)
-    })?;
+    scene
+        .lab
+        .wait_for("datagrams on each channel", PATIENCE, || {
+            recorded.extend(
+                sniffers
+                    .iter_mut()
+                    .flat_map(Sniffer::heard)
+                    .filter(|packet| !packet.payload.is_empty()),
+            );
+            [ADVERTISEMENTS, BEACONS]
+                .iter()
+                .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 50)
+        })?;
     let attacker = scene.lab.machine("ha3")?;
-    let socket = attacker.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
-    let nodes = [scene.lab.machine("ha1")?.address(), scene.lab.machine("ha2")?.address()];
+    let socket = attacker
+        .namespace()
+        .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let nodes = [
+        scene.lab.machine("ha1")?.address(),
+        scene.lab.machine("ha2")?.address(),
+    ];
     let before = account(&scene)?[1].0;
     // Made before the flood, so that it is as fast as the network.
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
@@ -309,7 +392,11 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
                 let bit = random.next() as usize % (payload.len() * 8);
                 payload[bit / 8] ^= 1 << (bit % 8);
             }
-            let to = if packet.port == BEACONS { packet.to } else { nodes[random.next() as usize % 2] };
+            let to = if packet.port == BEACONS {
+                packet.to
+            } else {
+                nodes[random.next() as usize % 2]
+            };
             (payload, (to, packet.port))
         })
         .collect();
@@ -346,7 +433,11 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
     let rate = f64::from(sent.into_inner()) / seconds;
     eprintln!("{rate:.0} false datagrams per second");
     let after = sum(scene.node("ha2")?, "chinthe_vip_transitions_total", &[])?;
-    assert!((after - before - 1.0).abs() < f64::EPSILON, "{} transitions of ha2", after - before);
+    assert!(
+        (after - before - 1.0).abs() < f64::EPSILON,
+        "{} transitions of ha2",
+        after - before
+    );
     scene.assert_one_answerer();
     Ok(())
 }
@@ -357,20 +448,35 @@ fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
     let before = account(&scene)?;
     let announced = scene.arp_monitor.announcements("ha1");
     let began = Instant::now();
-    let conflicts = || sum(ha1, "chinthe_vip_conflicts_total", &["source=\"arp\""]).unwrap_or_default();
+    let conflicts =
+        || sum(ha1, "chinthe_vip_conflicts_total", &["source=\"arp\""]).unwrap_or_default();
     for claim in 1..=3 {
         scene.lab.claim("web1", VIP)?;
-        scene.lab.wait_for("the claim to be counted", PATIENCE, || conflicts() >= f64::from(claim))?;
+        scene
+            .lab
+            .wait_for("the claim to be counted", PATIENCE, || {
+                conflicts() >= f64::from(claim)
+            })?;
     }
-    scene
-        .lab
-        .wait_for("ha1 to announce it", PATIENCE, || scene.arp_monitor.announcements("ha1") > announced)?;
+    scene.lab.wait_for("ha1 to announce it", PATIENCE, || {
+        scene.arp_monitor.announcements("ha1") > announced
+    })?;
     // The client uses the latest announcement, which is again that of ha1.
     let since = Instant::now();
-    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
-    assert!(scene.client.gap(began) < scene::FAILOVER, "{:?}", scene.client.gap(began));
+    scene
+        .lab
+        .wait_for("the client to be served", PATIENCE, || {
+            scene.client.answered_since(since)
+        })?;
+    assert!(
+        scene.client.gap(began) < scene::FAILOVER,
+        "{:?}",
+        scene.client.gap(began)
+    );
     assert_eq!(account(&scene)?, before);
-    scene.lab.wait_for("the event in the log", PATIENCE, || ha1.log_text().contains("vip.conflict"))?;
+    scene.lab.wait_for("the event in the log", PATIENCE, || {
+        ha1.log_text().contains("vip.conflict")
+    })?;
     scene.assert_one_answerer();
     Ok(())
 }

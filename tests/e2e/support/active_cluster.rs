@@ -29,7 +29,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts everything except the daemons. `options` are lines of the VIP. `None` if the routing daemon is missing.
+    /// Starts everything except the daemons. `options` are lines of the VIP. `None` if the routing
+    /// daemon is missing.
     pub(crate) fn prepare(
         sandbox: Sandbox,
         nodes: usize,
@@ -40,20 +41,35 @@ impl Cluster {
         if speaker.is_some_and(|speaker| !speaker.is_usable(&sandbox)) {
             return Ok(None);
         }
-        let vip = if speaker.is_some() { racks::VIP } else { [VIP.into(), TARGET_IPV6.into()] };
+        let vip = if speaker.is_some() {
+            racks::VIP
+        } else {
+            [VIP.into(), TARGET_IPV6.into()]
+        };
         let config = ConfigSource::Text(config(nodes, vip, speaker.is_some(), options));
-        let lab = scene::post(sandbox).nodes(nodes).config(config).without_daemons().start()?;
+        let lab = scene::post(sandbox)
+            .nodes(nodes)
+            .config(config)
+            .without_daemons()
+            .start()?;
         racks::connect_client(&lab, mtu)?;
         match speaker {
             Some(speaker) => racks::connect_racks(&lab, speaker)?,
             None => racks::connect_segment(&lab)?,
         }
         serve_echoes(&lab)?;
-        Ok(Some(Self { lab, vip, is_routed: speaker.is_some() }))
+        Ok(Some(Self {
+            lab,
+            vip,
+            is_routed: speaker.is_some(),
+        }))
     }
 
     /// Starts a cluster in which all nodes serve.
-    pub(crate) fn start(sandbox: Sandbox, speaker: Option<Speaker>) -> Result<Option<Self>, Box<dyn Error>> {
+    pub(crate) fn start(
+        sandbox: Sandbox,
+        speaker: Option<Speaker>,
+    ) -> Result<Option<Self>, Box<dyn Error>> {
         let Some(cluster) = Self::prepare(sandbox, 3, speaker, 1500, "active = 'all'")? else {
             return Ok(None);
         };
@@ -71,7 +87,10 @@ impl Cluster {
     pub(crate) fn addresses(&self, number: usize) -> [IpAddr; 2] {
         let machine = self.node(number).machine();
         if self.is_routed {
-            [[10, 0, number as u8, 2].into(), [0xfd00, number as u16, 0, 0, 0, 0, 0, 2].into()]
+            [
+                [10, 0, number as u8, 2].into(),
+                [0xfd00, number as u16, 0, 0, 0, 0, 0, 2].into(),
+            ]
         } else {
             [machine.address().into(), machine.ipv6().into()]
         }
@@ -91,32 +110,56 @@ impl Cluster {
         let names: Vec<String> = nodes.iter().map(|number| format!("ha{number}")).collect();
         let agrees = |number: &usize| {
             let status = self.node(*number).status().unwrap_or_default();
-            status["vips"][0]["shares"].as_object().is_some_and(|shares| shares.keys().eq(&names))
+            status["vips"][0]["shares"]
+                .as_object()
+                .is_some_and(|shares| shares.keys().eq(&names))
         };
-        self.lab.wait_for(&format!("shares for {names:?}"), PATIENCE, || nodes.iter().all(agrees))?;
-        if self.is_routed { racks::await_routes(&self.lab, nodes) } else { Ok(()) }
+        self.lab
+            .wait_for(&format!("shares for {names:?}"), PATIENCE, || {
+                nodes.iter().all(agrees)
+            })?;
+        if self.is_routed {
+            racks::await_routes(&self.lab, nodes)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn await_holder(&self, number: usize) -> Outcome {
         let node = self.node(number);
-        Ok(self
-            .lab
-            .wait_for("the holder", PATIENCE, || scene::holder(node).as_deref() == Some(node.name()))?)
+        Ok(self.lab.wait_for("the holder", PATIENCE, || {
+            scene::holder(node).as_deref() == Some(node.name())
+        })?)
     }
 
     pub(crate) fn await_well(&self) -> Outcome {
         let is_well = |node: &Node| node.command().arg("status").succeed().is_ok();
-        if self.lab.wait_for("all to be well", PATIENCE, || self.lab.nodes().iter().all(is_well)).is_err() {
-            self.lab.nodes().iter().try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
+        if self
+            .lab
+            .wait_for("all to be well", PATIENCE, || {
+                self.lab.nodes().iter().all(is_well)
+            })
+            .is_err()
+        {
+            self.lab
+                .nodes()
+                .iter()
+                .try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
         }
         Ok(())
     }
 
     /// Waits until each node's status is degraded, with this text.
     pub(crate) fn await_problem(&self, text: &str) -> Outcome {
-        let reports =
-            |node: &Node| node.command().arg("status").exit_with(&[3]).is_ok_and(|all| all.contains(text));
-        Ok(self.lab.wait_for(text, PATIENCE, || self.lab.nodes().iter().all(reports))?)
+        let reports = |node: &Node| {
+            node.command()
+                .arg("status")
+                .exit_with(&[3])
+                .is_ok_and(|all| all.contains(text))
+        };
+        Ok(self
+            .lab
+            .wait_for(text, PATIENCE, || self.lab.nodes().iter().all(reports))?)
     }
 
     pub(crate) fn on_client<T: Send>(
@@ -150,13 +193,20 @@ impl Cluster {
             .collect()
     }
 
-    /// Sends 10,000 requests on connections of their own. Each node has to get its share, within 20 %.
+    /// Sends 10,000 requests on connections of their own. Each node has to get its share, within 20
+    /// %.
     pub(crate) fn assert_even_shares(&self, nodes: &[usize]) -> Outcome {
         let (before, targets) = (self.count("total", "web", nodes)?, self.targets(80));
         let request_at_once = |count| -> io::Result<()> {
             let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
-            let open = targets.iter().cycle().take(count).map(connect).collect::<io::Result<Vec<_>>>()?;
-            open.iter().try_for_each(|mut stream| stream.write_all(b"GET / HTTP/1.0\r\n\r\n"))?;
+            let open = targets
+                .iter()
+                .cycle()
+                .take(count)
+                .map(connect)
+                .collect::<io::Result<Vec<_>>>()?;
+            open.iter()
+                .try_for_each(|mut stream| stream.write_all(b"GET / HTTP/1.0\r\n\r\n"))?;
             open.iter().try_for_each(|mut stream| {
                 stream.set_read_timeout(Some(PATIENCE))?;
                 stream.read_to_end(&mut Vec::new()).map(drop)
@@ -164,36 +214,64 @@ impl Cluster {
         };
         let began = Instant::now();
         self.on_client(|| (0..200).try_for_each(|_| request_at_once(50)))?;
-        let shares: Vec<usize> =
-            self.count("total", "web", nodes)?.iter().zip(before).map(|(now, before)| now - before).collect();
+        let shares: Vec<usize> = self
+            .count("total", "web", nodes)?
+            .iter()
+            .zip(before)
+            .map(|(now, before)| now - before)
+            .collect();
         let mean = 10_000 / nodes.len();
         eprintln!("shares: {shares:?}, in {:?}", began.elapsed());
-        assert!(shares.iter().all(|share| share.abs_diff(mean) <= mean / 5), "{shares:?}");
+        assert!(
+            shares.iter().all(|share| share.abs_diff(mean) <= mean / 5),
+            "{shares:?}"
+        );
         Ok(())
     }
 }
 
 pub(crate) fn config(nodes: usize, vip: [IpAddr; 2], is_routed: bool, options: &str) -> String {
     let mut text = String::from("[cluster]\nname = 'all'\nseeds = []\n");
-    let mut add = |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("a String has no limit");
+    let mut add =
+        |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("a String has no limit");
     for node in 1..=nodes {
-        let address = if is_routed { format!("10.0.{node}.2") } else { format!("192.168.56.{}", 20 + node) };
+        let address = if is_routed {
+            format!("10.0.{node}.2")
+        } else {
+            format!("192.168.56.{}", 20 + node)
+        };
         add(format_args!("nodes.ha{node} = '{address}'"));
     }
-    add(format_args!("[[vip]]\nname = 'vi_1'\naddresses = ['{}', '{}']\n{options}", vip[0], vip[1]));
-    add(format_args!("priority = {{ ha1 = 102, ha2 = 101 }}\ntrack = [{{ service = 'web', weight = 5 }}]"));
-    add(format_args!("{}", if is_routed { "announce = 'route'" } else { "interface = 'eth1'" }));
+    add(format_args!(
+        "[[vip]]\nname = 'vi_1'\naddresses = ['{}', '{}']\n{options}",
+        vip[0], vip[1]
+    ));
+    add(format_args!(
+        "priority = {{ ha1 = 102, ha2 = 101 }}\ntrack = [{{ service = 'web', weight = 5 }}]"
+    ));
+    add(format_args!(
+        "{}",
+        if is_routed {
+            "announce = 'route'"
+        } else {
+            "interface = 'eth1'"
+        }
+    ));
     for (name, port, protocol) in [
         ("web", 80, "tcp"),
         ("sessions", SESSIONS_PORT, "tcp"),
         ("echo", ECHO_PORT, "tcp"),
         ("datagrams", ECHO_PORT, "udp"),
     ] {
-        add(format_args!("[[service]]\nname = '{name}'\nlisten = ['0.0.0.0:{port}', '[::]:{port}']"));
+        add(format_args!(
+            "[[service]]\nname = '{name}'\nlisten = ['0.0.0.0:{port}', '[::]:{port}']"
+        ));
         add(format_args!(
             "protocol = '{protocol}'\ncheck = {{ type = 'tcp' }}\ntimeout = {{ client = '5m', server = '5m' }}"
         ));
-        add(format_args!("backend = [{{ name = 'web1', address = '192.168.56.11:{port}' }}]"));
+        add(format_args!(
+            "backend = [{{ name = 'web1', address = '192.168.56.11:{port}' }}]"
+        ));
     }
     text
 }
@@ -222,11 +300,14 @@ pub(crate) fn serve_echoes(lab: &Lab) -> Outcome {
 /// Sends a block on each connection, and compares what comes back.
 pub(crate) fn echo(open: &[TcpStream]) -> Outcome {
     let block: Vec<u8> = (0..BLOCK).map(|at| (at % 251) as u8).collect();
-    open.iter().try_for_each(|mut stream| stream.write_all(&block))?;
+    open.iter()
+        .try_for_each(|mut stream| stream.write_all(&block))?;
     for mut stream in open {
         let mut received = vec![0; BLOCK];
         stream.set_read_timeout(Some(PATIENCE))?;
-        stream.read_exact(&mut received).map_err(|error| format!("{stream:?}: {error}"))?;
+        stream
+            .read_exact(&mut received)
+            .map_err(|error| format!("{stream:?}: {error}"))?;
         assert!(received == block, "{stream:?} has changed the bytes");
     }
     Ok(())

@@ -1,8 +1,9 @@
 //! Decides when the next test may start.
 //!
-//! Most tests wait more than they work, so several run at once. But nodes that get no CPU time miss their deadlines, as they would in
-//! production. A test therefore starts only while the cores have time to spare, or when no other test runs. On a slow or busy
-//! machine fewer tests run at once, down to one.
+//! Most tests wait more than they work, so several run at once. But nodes that get no CPU time miss
+//! their deadlines, as they would in production. A test therefore starts only while the cores have
+//! time to spare, or when no other test runs. On a slow or busy machine fewer tests run at once,
+//! down to one.
 
 use std::fs;
 use std::sync::{Mutex, PoisonError, RwLock};
@@ -18,8 +19,8 @@ const TESTS_PER_CORE: usize = 3;
 /// The share of all cores' time that has to be free for another test.
 const SPARE: f64 = 0.35;
 
-/// The time over which that share is measured. It is also the shortest time between two starts, so the load of the previous start
-/// is part of the measurement.
+/// The time over which that share is measured. It is also the shortest time between two starts, so
+/// the load of the previous start is part of the measurement.
 const SAMPLE: Duration = Duration::from_millis(400);
 
 /// Only one test at a time waits for its start.
@@ -49,7 +50,10 @@ pub(super) fn beside_others<T>(test: impl FnOnce() -> T) -> T {
     test()
 }
 
-#[expect(clippy::disallowed_methods, reason = "a load is measured over a fixed time")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a load is measured over a fixed time"
+)]
 fn has_spare_time() -> bool {
     let (free_before, all_before) = cpu_ticks();
     thread::sleep(SAMPLE);
@@ -57,15 +61,19 @@ fn has_spare_time() -> bool {
     free - free_before > SPARE * (all - all_before)
 }
 
-/// The free and the total time of the cores that this process may use, from `/proc/stat`; see `proc_stat(5)`.
+/// The free and the total time of the cores that this process may use, from `/proc/stat`; see
+/// `proc_stat(5)`.
 fn cpu_ticks() -> (f64, f64) {
     let usable = sched_getaffinity(None).expect("a process can read its own affinity");
-    // A process with a lower priority makes room for the tests, unless they have a low one themselves.
+    // A process with a lower priority makes room for the tests, unless they have a low one
+    // themselves.
     let outranks_nice = getpriority_process(None).is_ok_and(|niceness| niceness <= 0);
     let (mut free, mut all) = (0.0, 0.0);
     for line in fs::read_to_string("/proc/stat").unwrap_or_default().lines() {
         let mut words = line.split_whitespace();
-        let core = words.next().and_then(|name| name.strip_prefix("cpu")?.parse().ok());
+        let core = words
+            .next()
+            .and_then(|name| name.strip_prefix("cpu")?.parse().ok());
         let ticks: Vec<f64> = words.filter_map(|word| word.parse().ok()).collect();
         if let [user, nice, system, idle, iowait, irq, softirq, steal, ..] = ticks[..]
             && core.is_some_and(|core| usable.is_set(core))

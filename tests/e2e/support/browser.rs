@@ -40,7 +40,10 @@ impl Browser {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
-        let mut browser = Self { driver, session: String::new() };
+        let mut browser = Self {
+            driver,
+            session: String::new(),
+        };
         if !holds_within(TIMEOUT, || send("GET", "/status", &Value::Null).is_ok()) {
             return Err("chromedriver does not answer".into());
         }
@@ -64,7 +67,10 @@ impl Browser {
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         }}});
         let answer = send("POST", "/session", &capabilities)?;
-        answer["sessionId"].as_str().ok_or("no session")?.clone_into(&mut browser.session);
+        answer["sessionId"]
+            .as_str()
+            .ok_or("no session")?
+            .clone_into(&mut browser.session);
         Ok(browser)
     }
 
@@ -86,37 +92,58 @@ impl Browser {
     pub(crate) fn wait_for(&self, what: &str, expression: &str) -> Result<(), Box<dyn Error>> {
         let mut last = Value::Null;
         let is_true = holds_within(PATIENCE, || {
-            last = self.run(&format!("return {expression}")).unwrap_or_else(|e| e.to_string().into());
+            last = self
+                .run(&format!("return {expression}"))
+                .unwrap_or_else(|e| e.to_string().into());
             last == true
         });
-        if is_true { Ok(()) } else { Err(format!("waited for {what}; `{expression}` is {last}").into()) }
+        if is_true {
+            Ok(())
+        } else {
+            Err(format!("waited for {what}; `{expression}` is {last}").into())
+        }
     }
 
     /// Clicks on an element. It must be visible and not covered.
     pub(crate) fn click(&self, selector: &str) -> Result<(), Box<dyn Error>> {
         let element = self.find(selector)?;
-        self.post(&format!("/element/{element}/click"), &json!({})).map(drop)
+        self.post(&format!("/element/{element}/click"), &json!({}))
+            .map(drop)
     }
 
     /// Types into an element.
     pub(crate) fn write(&self, selector: &str, text: &str) -> Result<(), Box<dyn Error>> {
         let element = self.find(selector)?;
-        self.post(&format!("/element/{element}/value"), &json!({ "text": text })).map(drop)
+        self.post(
+            &format!("/element/{element}/value"),
+            &json!({ "text": text }),
+        )
+        .map(drop)
     }
 
     fn find(&self, selector: &str) -> Result<String, Box<dyn Error>> {
-        let found = self.post("/element", &json!({ "using": "css selector", "value": selector }))?;
-        let element = found.as_object().and_then(|found| found.values().next()).and_then(Value::as_str);
+        let found = self.post(
+            "/element",
+            &json!({ "using": "css selector", "value": selector }),
+        )?;
+        let element = found
+            .as_object()
+            .and_then(|found| found.values().next())
+            .and_then(Value::as_str);
         Ok(element.ok_or("no element")?.to_owned())
     }
 
-    /// Level and text of each new console message. Messages about changes of the network are left out, because the
-    /// lab's addresses still change when the browser starts.
+    /// Level and text of each new console message. Messages about changes of the network are left
+    /// out, because the lab's addresses still change when the browser starts.
     pub(crate) fn console(&self) -> Result<Vec<String>, Box<dyn Error>> {
         let log = self.post("/se/log", &json!({ "type": "browser" }))?;
         let entries = log.as_array().cloned().unwrap_or_default();
-        let lines = entries.iter().map(|entry| format!("{} {}", entry["level"], entry["message"]));
-        Ok(lines.filter(|line| !line.contains("net::ERR_NETWORK_CHANGED")).collect())
+        let lines = entries
+            .iter()
+            .map(|entry| format!("{} {}", entry["level"], entry["message"]));
+        Ok(lines
+            .filter(|line| !line.contains("net::ERR_NETWORK_CHANGED"))
+            .collect())
     }
 
     /// The URLs that the browser has requested since the last call.
@@ -124,15 +151,25 @@ impl Browser {
         let log = self.post("/se/log", &json!({ "type": "performance" }))?;
         let messages = log.as_array().into_iter().flatten().filter_map(|entry| {
             let message: Value = serde_json::from_str(entry["message"].as_str()?).ok()?;
-            (message["message"]["method"] == "Network.requestWillBeSent")
-                .then(|| message["message"]["params"]["request"]["url"].as_str().map(str::to_owned))?
+            (message["message"]["method"] == "Network.requestWillBeSent").then(|| {
+                message["message"]["params"]["request"]["url"]
+                    .as_str()
+                    .map(str::to_owned)
+            })?
         });
         Ok(messages.collect())
     }
 
     /// Runs a command of Chromium's debugging protocol.
-    pub(crate) fn devtools(&self, command: &str, parameters: &Value) -> Result<Value, Box<dyn Error>> {
-        self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
+    pub(crate) fn devtools(
+        &self,
+        command: &str,
+        parameters: &Value,
+    ) -> Result<Value, Box<dyn Error>> {
+        self.post(
+            "/goog/cdp/execute",
+            &json!({ "cmd": command, "params": parameters }),
+        )
     }
 
     /// Lets the page run for some time.
@@ -147,19 +184,30 @@ impl Browser {
 
     /// Saves the whole page as a PNG file.
     pub(crate) fn screenshot(&self, file: &Path) -> Result<(), Box<dyn Error>> {
-        let screenshot = self
-            .devtools("Page.captureScreenshot", &json!({ "format": "png", "captureBeyondViewport": true }))?;
-        Ok(fs::write(file, decode_base64(screenshot["data"].as_str().ok_or("no screenshot")?))?)
+        let screenshot = self.devtools(
+            "Page.captureScreenshot",
+            &json!({ "format": "png", "captureBeyondViewport": true }),
+        )?;
+        Ok(fs::write(
+            file,
+            decode_base64(screenshot["data"].as_str().ok_or("no screenshot")?),
+        )?)
     }
 }
 
-/// Whether duplicate address detection has finished for all IPv6 addresses (RFC 4862, section 5.4). The kernel's fields
-/// are address, interface, prefix length, scope, flags and name; numbers are hexadecimal.
+/// Whether duplicate address detection has finished for all IPv6 addresses (RFC 4862, section 5.4).
+/// The kernel's fields are address, interface, prefix length, scope, flags and name; numbers are
+/// hexadecimal.
 fn addresses_are_ready() -> bool {
     const TENTATIVE: u32 = 0x40;
-    let Ok(addresses) = fs::read_to_string("/proc/thread-self/net/if_inet6") else { return true };
+    let Ok(addresses) = fs::read_to_string("/proc/thread-self/net/if_inet6") else {
+        return true;
+    };
     addresses.lines().all(|line| {
-        let flags = line.split_whitespace().nth(4).and_then(|flags| u32::from_str_radix(flags, 16).ok());
+        let flags = line
+            .split_whitespace()
+            .nth(4)
+            .and_then(|flags| u32::from_str_radix(flags, 16).ok());
         flags.is_some_and(|flags| flags & TENTATIVE == 0)
     })
 }
@@ -167,7 +215,11 @@ fn addresses_are_ready() -> bool {
 impl Drop for Browser {
     fn drop(&mut self) {
         // Ends Chromium, which would survive chromedriver.
-        let _ = send("DELETE", &format!("/session/{}", self.session), &Value::Null);
+        let _ = send(
+            "DELETE",
+            &format!("/session/{}", self.session),
+            &Value::Null,
+        );
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }
@@ -175,7 +227,11 @@ impl Drop for Browser {
 
 /// Sends a request to chromedriver, and returns the value of its reply.
 fn send(method: &str, path: &str, body: &Value) -> Result<Value, Box<dyn Error>> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();
@@ -203,8 +259,12 @@ fn send(method: &str, path: &str, body: &Value) -> Result<Value, Box<dyn Error>>
 /// The body of a reply, if it has arrived completely.
 fn complete_body(reply: &[u8]) -> Option<&[u8]> {
     let end = reply.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
-    let head = std::str::from_utf8(&reply[..end]).ok()?.to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok())?;
+    let head = std::str::from_utf8(&reply[..end])
+        .ok()?
+        .to_ascii_lowercase();
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok())?;
     reply.get(end..).filter(|body| body.len() >= length)
 }
 
@@ -219,7 +279,10 @@ fn decode_base64(text: &str) -> Vec<u8> {
     };
     let digits: Vec<u8> = text.bytes().filter_map(digit).collect();
     let bytes = digits.chunks(4).flat_map(|four| {
-        let word = four.iter().fold(0, |word, digit| word << 6 | u32::from(*digit)) << (6 * (4 - four.len()));
+        let word = four
+            .iter()
+            .fold(0, |word, digit| word << 6 | u32::from(*digit))
+            << (6 * (4 - four.len()));
         word.to_be_bytes().into_iter().skip(1).take(four.len() - 1)
     });
     bytes.collect()

@@ -7,7 +7,8 @@ use chinthe_lab::Node;
 /// The address of ha1.
 pub(crate) const SEED: &str = "192.168.56.21";
 
-/// The configuration of a cluster whose nodes get their names from `--node`. Priorities fall from ha1 on.
+/// The configuration of a cluster whose nodes get their names from `--node`. Priorities fall from
+/// ha1 on.
 pub(crate) fn file(seeds: &[&str], probe_interval: &str, more: &str) -> String {
     let seeds: Vec<String> = seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
     format!(
@@ -43,8 +44,13 @@ address = "192.168.56.12:80"
 
 /// The states of all members in the status of `node`. Empty while it doesn't answer.
 pub(crate) fn members(node: &Node) -> BTreeMap<String, String> {
-    let Ok(status) = node.status() else { return BTreeMap::new() };
+    let Ok(status) = node.status() else {
+        return BTreeMap::new();
+    };
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    members.iter().map(|member| (text(&member["name"]), text(&member["state"]))).collect()
+    members
+        .iter()
+        .map(|member| (text(&member["name"]), text(&member["state"])))
+        .collect()
 }

@@ -22,16 +22,19 @@ pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn E
 }
 
 pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
-    let is_listed = || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
+    let is_listed =
+        || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
     Ok(scene.lab.wait_for(table, PATIENCE, is_listed)?)
 }
 
-/// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept that on the node, and on a machine
-/// where chinthe does not run. Returns the path.
+/// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept
+/// that on the node, and on a machine where chinthe does not run. Returns the path.
 pub(crate) fn save_rules(lab: &Lab, node: &Node) -> Result<String, Box<dyn Error>> {
-    // nft 1.0.6 frees the name of a table's only flag before it prints it. With this setting, the next string gets that memory.
+    // nft 1.0.6 frees the name of a table's only flag before it prints it. With this setting, the
+    // next string gets that memory.
     let mut json = node.machine().command("nft");
-    json.env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=65535").args(["--json", "list", "ruleset"]);
+    json.env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=65535")
+        .args(["--json", "list", "ruleset"]);
     serde_json::from_str::<serde_json::Value>(&json.succeed()?)?;
     let listing = nft(node.machine(), &["list", "ruleset"])?;
     let path = node.config().with_extension("nft").display().to_string();
@@ -46,13 +49,20 @@ pub(crate) fn save_rules(lab: &Lab, node: &Node) -> Result<String, Box<dyn Error
 
 /// Lets a machine drop the packets that `condition` describes, at a hook of its firewall.
 pub(crate) fn drop_packets(machine: &Machine, hook: &str, condition: &str) -> Outcome {
-    let chain = format!("chain drops {{ type filter hook {hook} priority -10; {condition} drop; }}");
-    machine.command("nft").arg(format!("table inet fault {{ {chain}; }}")).succeed()?;
+    let chain =
+        format!("chain drops {{ type filter hook {hook} priority -10; {condition} drop; }}");
+    machine
+        .command("nft")
+        .arg(format!("table inet fault {{ {chain}; }}"))
+        .succeed()?;
     Ok(())
 }
 
 /// Undoes [`drop_packets`].
 pub(crate) fn accept_packets(machine: &Machine) -> Outcome {
-    machine.command("nft").arg("delete table inet fault").succeed()?;
+    machine
+        .command("nft")
+        .arg("delete table inet fault")
+        .succeed()?;
     Ok(())
 }

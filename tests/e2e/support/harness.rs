@@ -18,8 +18,8 @@ use crate::support::{admission, host};
 /// The result of a test. An error fails it, like a panic.
 pub(crate) type Outcome = Result<(), Box<dyn Error>>;
 
-/// Makes a [`Test`] of a function, whose name is the sentence that it proves. `test_fn!(name)` runs inside a sandbox, and
-/// `test_fn!(outside name)` starts labs of its own.
+/// Makes a [`Test`] of a function, whose name is the sentence that it proves. `test_fn!(name)` runs
+/// inside a sandbox, and `test_fn!(outside name)` starts labs of its own.
 macro_rules! test_fn {
     (outside $body:ident) => {
         Test::outside(concat!(module_path!(), "::", stringify!($body)), $body)
@@ -60,11 +60,19 @@ impl Test {
     }
 
     const fn new(path: &'static str, body: Body) -> Self {
-        Self { path, body, timeout: USUAL_TIMEOUT, alone: false, is_long: false, rewrites_packets: false }
+        Self {
+            path,
+            body,
+            timeout: USUAL_TIMEOUT,
+            alone: false,
+            is_long: false,
+            rewrites_packets: false,
+        }
     }
 
     fn name(&self) -> &'static str {
-        self.path.trim_start_matches(concat!(env!("CARGO_CRATE_NAME"), "::"))
+        self.path
+            .trim_start_matches(concat!(env!("CARGO_CRATE_NAME"), "::"))
     }
 
     /// Changes the time limit.
@@ -72,24 +80,35 @@ impl Test {
         Self { timeout, ..self }
     }
 
-    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a browser, or it takes long.
+    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a
+    /// browser, or it takes long.
     pub(crate) const fn long(self) -> Self {
-        Self { is_long: true, ..self }
+        Self {
+            is_long: true,
+            ..self
+        }
     }
 
-    /// A long test that needs the machine alone: it has a flood, thousands of connections or many nodes, or it measures time.
+    /// A long test that needs the machine alone: it has a flood, thousands of connections or many
+    /// nodes, or it measures time.
     pub(crate) const fn heavy(self) -> Self {
-        Self { alone: true, ..self.long() }
+        Self {
+            alone: true,
+            ..self.long()
+        }
     }
 
     /// Skips the test where [`Sandbox::forbids_packet_rewriting`].
     pub(crate) const fn rewrites_packets(self) -> Self {
-        Self { rewrites_packets: true, ..self }
+        Self {
+            rewrites_packets: true,
+            ..self
+        }
     }
 }
 
-/// The default time limit, after which a test is killed with all its processes. It only ends a test that hangs: each wait has a
-/// limit of its own.
+/// The default time limit, after which a test is killed with all its processes. It only ends a test
+/// that hangs: each wait has a limit of its own.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The first argument of a test's process. The second one is the test's name.
@@ -119,12 +138,18 @@ pub(crate) fn peers_are_required() -> bool {
 
 /// The duration of an endurance test: `CHINTHE_ENDURANCE_SECONDS`, or 20 s.
 pub(crate) fn endurance() -> Result<Duration, Box<dyn Error>> {
-    Ok(Duration::from_secs(env::var("CHINTHE_ENDURANCE_SECONDS").map_or(Ok(20), |text| text.parse())?))
+    Ok(Duration::from_secs(
+        env::var("CHINTHE_ENDURANCE_SECONDS").map_or(Ok(20), |text| text.parse())?,
+    ))
 }
 
-/// Whether a program is installed. Without it the test has to be skipped, or fails if such programs are required.
+/// Whether a program is installed. Without it the test has to be skipped, or fails if such programs
+/// are required.
 pub(crate) fn is_installed(program: &str, package: &str) -> bool {
-    let search = Command::new("sh").args(["-c", "command -v \"$0\"", program]).stdout(Stdio::null()).status();
+    let search = Command::new("sh")
+        .args(["-c", "command -v \"$0\"", program])
+        .stdout(Stdio::null())
+        .status();
     let is_found = search.is_ok_and(|status| status.success());
     if !is_found {
         assert!(!peers_are_required(), "{program} is missing");
@@ -164,7 +189,9 @@ fn run_trial(test: &Test, shows_output: bool) -> Result<Completion, Failed> {
         Err(reason) if peers_are_required() => return Err(reason.into()),
         // The summary of `tests/run` collects reasons of one line.
         Err(reason) => {
-            return Ok(Completion::ignored_with(SKIPPED.to_owned() + &reason.trim().replace('\n', "; ")));
+            return Ok(Completion::ignored_with(
+                SKIPPED.to_owned() + &reason.trim().replace('\n', "; "),
+            ));
         }
         Ok(output) if test.rewrites_packets && output.contains(NO_REWRITING) => {
             return Ok(Completion::ignored_with(SKIPPED.to_owned() + NO_REWRITING));
@@ -172,7 +199,11 @@ fn run_trial(test: &Test, shows_output: bool) -> Result<Completion, Failed> {
         Ok(_) => {}
     }
     let run = || run_process(test, shows_output);
-    let output = if test.alone { admission::alone(run) } else { admission::beside_others(run) }?;
+    let output = if test.alone {
+        admission::alone(run)
+    } else {
+        admission::beside_others(run)
+    }?;
     Ok(output
         .lines()
         .find(|line| line.starts_with(SKIPPED))
@@ -233,14 +264,23 @@ fn verdict(body: impl FnOnce() -> Outcome) -> ExitCode {
     }
 }
 
-/// Checks whether this host allows sandboxes. Returns the output of [`PROBE`]; the error is the reason.
+/// Checks whether this host allows sandboxes. Returns the output of [`PROBE`]; the error is the
+/// reason.
 fn check_sandboxes() -> Result<String, String> {
-    let output = Command::new(own_program()).args([RUN_ONE, PROBE]).output().map_err(|e| e.to_string())?;
+    let output = Command::new(own_program())
+        .args([RUN_ONE, PROBE])
+        .output()
+        .map_err(|e| e.to_string())?;
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(text(&output.stderr))
+    }
 }
 
-/// Runs the process of a test, and kills it after the time limit. Returns its output, also as the error.
+/// Runs the process of a test, and kills it after the time limit. Returns its output, also as the
+/// error.
 fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
     let (reader, writer) = io::pipe().map_err(|e| e.to_string())?;
     let mut command = Command::new(own_program());
@@ -248,7 +288,9 @@ fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
     if shows_output {
         drop(writer);
     } else {
-        command.stdout(writer.try_clone().map_err(|e| e.to_string())?).stderr(writer);
+        command
+            .stdout(writer.try_clone().map_err(|e| e.to_string())?)
+            .stderr(writer);
     }
     let mut child = command.spawn().map_err(|e| e.to_string())?;
     drop(command);
@@ -273,7 +315,11 @@ fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
 fn finish(child: &mut Child, timeout: Duration) -> Option<bool> {
     let mut passed = None;
     holds_within(timeout, || {
-        passed = child.try_wait().ok().flatten().map(|status| status.success());
+        passed = child
+            .try_wait()
+            .ok()
+            .flatten()
+            .map(|status| status.success());
         passed.is_some()
     });
     if passed.is_none() {

@@ -1,4 +1,5 @@
-//! Code that several topics share: the harness, the usual cluster, its hosts, and tools that observe it.
+//! Code that several topics share: the harness, the usual cluster, its hosts, and tools that
+//! observe it.
 
 pub(crate) mod active_cluster;
 mod admission;

@@ -39,7 +39,11 @@ pub(crate) fn delete_table(machine: &Machine) -> io::Result<()> {
 }
 
 fn message(kind: u16, flags: u16, names_table: bool) -> Vec<u8> {
-    let mut body = if names_table { vec![NETDEV, 0, 0, 0] } else { vec![0, 0, 0, 10] };
+    let mut body = if names_table {
+        vec![NETDEV, 0, 0, 0]
+    } else {
+        vec![0, 0, 0, 10]
+    };
     if names_table {
         body.extend((4 + TABLE.len() as u16).to_ne_bytes());
         body.extend(1u16.to_ne_bytes());
@@ -57,11 +61,20 @@ fn message(kind: u16, flags: u16, names_table: bool) -> Vec<u8> {
 fn ask(machine: &Machine, request: Vec<u8>) -> io::Result<()> {
     machine.namespace().within(move || {
         let socket = socket(AddressFamily::NETLINK, SocketType::RAW, Some(NETFILTER))?;
-        sendto(&socket, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+        sendto(
+            &socket,
+            &request,
+            SendFlags::empty(),
+            &SocketAddrNetlink::new(0, 0),
+        )?;
         let mut answer = [0; 4096];
         recv(&socket, &mut answer, RecvFlags::empty())?;
         let kind = u16::from_ne_bytes([answer[4], answer[5]]);
         let code = i32::from_ne_bytes([answer[16], answer[17], answer[18], answer[19]]);
-        if kind == ERROR && code != 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(()) }
+        if kind == ERROR && code != 0 {
+            Err(io::Error::from_raw_os_error(-code))
+        } else {
+            Ok(())
+        }
     })
 }

@@ -11,10 +11,14 @@ pub(crate) fn problems(node: &Node) -> Result<Vec<(String, String)>, LabError> {
     let status = node.status()?;
     let problems = status["problems"].as_array().cloned().unwrap_or_default();
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    Ok(problems.iter().map(|problem| (text(&problem["kind"]), text(&problem["message"]))).collect())
+    Ok(problems
+        .iter()
+        .map(|problem| (text(&problem["kind"]), text(&problem["message"])))
+        .collect())
 }
 
-/// Waits until a node reports a problem of this kind whose message contains all `parts`, and exits with 3.
+/// Waits until a node reports a problem of this kind whose message contains all `parts`, and exits
+/// with 3.
 pub(crate) fn await_problem(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -> Outcome {
     await_listed(lab, node, kind, parts)?;
     lab.node(node)?.command().arg("status").exit_with(&[3])?;
@@ -24,10 +28,16 @@ pub(crate) fn await_problem(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -
 /// Waits until a node lists a problem, which may be only a note.
 pub(crate) fn await_listed(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -> Outcome {
     let (node, mut last) = (lab.node(node)?, Vec::new());
-    let found = lab.wait_for(&format!("{} to report {kind} with {parts:?}", node.name()), PATIENCE, || {
-        last = problems(node).unwrap_or_default();
-        last.iter().any(|(known, message)| known == kind && parts.iter().all(|part| message.contains(part)))
-    });
+    let found = lab.wait_for(
+        &format!("{} to report {kind} with {parts:?}", node.name()),
+        PATIENCE,
+        || {
+            last = problems(node).unwrap_or_default();
+            last.iter().any(|(known, message)| {
+                known == kind && parts.iter().all(|part| message.contains(part))
+            })
+        },
+    );
     if found.is_err() {
         eprintln!("{}: {last:?}", node.name());
     }

@@ -25,14 +25,20 @@ pub(crate) struct Prometheus(Child);
 
 impl Prometheus {
     /// Starts Prometheus in the lab's hub. All its files are in `folder`.
-    pub(crate) fn start(folder: &Path, configuration: &str) -> Result<Self, Box<dyn std::error::Error>> {
+    pub(crate) fn start(
+        folder: &Path,
+        configuration: &str,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
         fs::create_dir(folder)?;
         let config = folder.join("prometheus.yml");
         fs::write(&config, configuration)?;
         let log = fs::File::create(folder.join("log"))?;
         let child = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
-            .arg(format!("--storage.tsdb.path={}", folder.join("data").display()))
+            .arg(format!(
+                "--storage.tsdb.path={}",
+                folder.join("data").display()
+            ))
             .arg(format!("--web.listen-address=127.0.0.1:{PORT}"))
             .arg("--enable-feature=exemplar-storage")
             .stdin(Stdio::null())
@@ -50,8 +56,10 @@ impl Prometheus {
 
     /// The answer of `/api/v1/…` to these parameters.
     pub(crate) fn api(path: &str, parameters: &[(&str, &str)]) -> io::Result<Value> {
-        let parameters: Vec<String> =
-            parameters.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
+        let parameters: Vec<String> = parameters
+            .iter()
+            .map(|(name, value)| format!("{name}={}", encoded(value)))
+            .collect();
         let answer = ask(&format!("/api/v1/{path}?{}", parameters.join("&")))?;
         let (_, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
         let mut answer: Value = serde_json::from_str(body)?;

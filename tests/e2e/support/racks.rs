@@ -1,4 +1,5 @@
-//! A router between the client and the nodes. It is the lab's hub, and can run BIRD with a subnet for each node.
+//! A router between the client and the nodes. It is the lab's hub, and can run BIRD with a subnet
+//! for each node.
 //!
 //! ```text
 //!   client 10.0.100.2 ── hub ──┬── 10.0.1.2 ha1 ──┬── switch ── web servers
@@ -19,8 +20,10 @@ use crate::support::program::Program;
 use crate::support::scene::PATIENCE;
 
 /// The addresses of a VIP with a route.
-pub(crate) const VIP: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V6(Ipv6Addr::new(0xfd00, 0x99, 0, 0, 0, 0, 0, 1))];
+pub(crate) const VIP: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0x99, 0, 0, 0, 0, 0, 1)),
+];
 
 /// The number of the client's subnet.
 const CLIENTS: usize = 100;
@@ -69,7 +72,9 @@ pub(crate) fn on_hub(script: &str) -> Result<String, chinthe_lab::LabError> {
 
 /// Connects a machine to the hub as `10.0.NUMBER.2` and `fd00:NUMBER::2`, with its default route.
 fn connect(machine: &Machine, number: usize) -> Outcome {
-    let namespace = machine.namespace().within(|| fs::File::open("/proc/thread-self/ns/net"))?;
+    let namespace = machine
+        .namespace()
+        .within(|| fs::File::open("/proc/thread-self/ns/net"))?;
     let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
     let addresses = |name: &str, host| {
         format!(
@@ -78,14 +83,22 @@ fn connect(machine: &Machine, number: usize) -> Outcome {
         )
     };
     let port = format!("rack{number}");
-    on_hub(&format!("ip link add {port} type veth peer name uplink netns {path}; {}", addresses(&port, 1)))?;
-    let routes =
-        format!("ip route add default via 10.0.{number}.1; ip route add default via fd00:{number}::1");
-    machine.command("sh").args(["-ec", &format!("{}; {routes}", addresses("uplink", 2))]).succeed()?;
+    on_hub(&format!(
+        "ip link add {port} type veth peer name uplink netns {path}; {}",
+        addresses(&port, 1)
+    ))?;
+    let routes = format!(
+        "ip route add default via 10.0.{number}.1; ip route add default via fd00:{number}::1"
+    );
+    machine
+        .command("sh")
+        .args(["-ec", &format!("{}; {routes}", addresses("uplink", 2))])
+        .succeed()?;
     Ok(())
 }
 
-/// Puts the client behind the router. Its network has this MTU, which the client itself doesn't know.
+/// Puts the client behind the router. Its network has this MTU, which the client itself doesn't
+/// know.
 pub(crate) fn connect_client(lab: &Lab, mtu: u32) -> Outcome {
     for name in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
         fs::write(format!("/proc/sys/net/{name}"), "1")?;
@@ -104,37 +117,57 @@ pub(crate) fn connect_client(lab: &Lab, mtu: u32) -> Outcome {
 pub(crate) fn connect_segment(lab: &Lab) -> Outcome {
     for node in lab.nodes() {
         let routes = "ip route add default via 192.168.56.1; ip route add default via fd56::1";
-        node.machine().command("sh").args(["-ec", routes]).succeed()?;
+        node.machine()
+            .command("sh")
+            .args(["-ec", routes])
+            .succeed()?;
     }
     Ok(())
 }
 
-/// Gives each node a subnet and a routing daemon with the file of `config/bgp`. Returns when all sessions are up.
+/// Gives each node a subnet and a routing daemon with the file of `config/bgp`. Returns when all
+/// sessions are up.
 pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
     for version in ["ipv4", "ipv6"] {
-        // Addresses and ports (Linux 5.14). The policy 1 would use the sender's own hash on a virtual cable.
-        fs::write(format!("/proc/sys/net/{version}/fib_multipath_hash_policy"), "3")?;
-        fs::write(format!("/proc/sys/net/{version}/fib_multipath_hash_fields"), "55")?;
+        // Addresses and ports (Linux 5.14). The policy 1 would use the sender's own hash on a
+        // virtual cable.
+        fs::write(
+            format!("/proc/sys/net/{version}/fib_multipath_hash_policy"),
+            "3",
+        )?;
+        fs::write(
+            format!("/proc/sys/net/{version}/fib_multipath_hash_fields"),
+            "55",
+        )?;
     }
     let mut router = ROUTER.to_owned();
     for (number, node) in (1..).zip(lab.nodes()) {
         connect(node.machine(), number)?;
         host::open(node, &["tcp dport 179".into(), "udp dport 3784".into()])?;
-        for (family, address) in [("ipv4", format!("10.0.{number}.2")), ("ipv6", format!("fd00:{number}::2"))]
-        {
+        for (family, address) in [
+            ("ipv4", format!("10.0.{number}.2")),
+            ("ipv6", format!("fd00:{number}::2")),
+        ] {
             let channel = format!("{family} {{ import all; export none; }}");
-            writeln!(router, "protocol bgp from node {{ neighbor {address} as 65001; {channel}; }}")?;
+            writeln!(
+                router,
+                "protocol bgp from node {{ neighbor {address} as 65001; {channel}; }}"
+            )?;
         }
     }
     fs::write("/run/router.conf", router)?;
     on_hub("bird -c /run/router.conf -s /run/router.ctl >/dev/null 2>&1")?;
-    (1..).zip(lab.nodes()).try_for_each(|(number, node)| start_speaker(node, number, speaker))?;
+    (1..)
+        .zip(lab.nodes())
+        .try_for_each(|(number, node)| start_speaker(node, number, speaker))?;
     let count = |what: &str, state: &str| {
-        on_hub(&format!("birdc -s /run/router.ctl show {what}")).map_or(0, |text| text.matches(state).count())
+        on_hub(&format!("birdc -s /run/router.ctl show {what}"))
+            .map_or(0, |text| text.matches(state).count())
     };
     let sessions = 2 * lab.nodes().len();
-    let are_up =
-        || count("protocols", "Established") == sessions && count("bfd sessions", " Up ") == sessions;
+    let are_up = || {
+        count("protocols", "Established") == sessions && count("bfd sessions", " Up ") == sessions
+    };
     Ok(lab.wait_for("the sessions of BGP and BFD", 2 * PATIENCE, are_up)?)
 }
 
@@ -149,9 +182,14 @@ fn start_speaker(node: &Node, number: usize, speaker: Speaker) -> Outcome {
     let file = node.config().with_extension("bgp");
     fs::write(
         &file,
-        text.replace("10.0.1.", &format!("10.0.{number}.")).replace("fd00:1:", &format!("fd00:{number}:")),
+        text.replace("10.0.1.", &format!("10.0.{number}."))
+            .replace("fd00:1:", &format!("fd00:{number}:")),
     )?;
-    node.machine().command("sh").args(["-ec", script]).arg(file).succeed()?;
+    node.machine()
+        .command("sh")
+        .args(["-ec", script])
+        .arg(file)
+        .succeed()?;
     Ok(())
 }
 
@@ -160,17 +198,25 @@ pub(crate) fn await_routes(lab: &Lab, nodes: &[usize]) -> Outcome {
     let has_routes = |vip: &IpAddr| {
         let version = if vip.is_ipv4() { 4 } else { 6 };
         let routes = on_hub(&format!("ip -{version} route show {vip}")).expect("ip works");
-        let mut found: Vec<usize> =
-            routes.split_whitespace().filter_map(|word| word.strip_prefix("rack")?.parse().ok()).collect();
+        let mut found: Vec<usize> = routes
+            .split_whitespace()
+            .filter_map(|word| word.strip_prefix("rack")?.parse().ok())
+            .collect();
         found.sort_unstable();
         found == nodes
     };
-    Ok(lab.wait_for(&format!("routes to the nodes {nodes:?}"), PATIENCE, || VIP.iter().all(has_routes))?)
+    Ok(
+        lab.wait_for(&format!("routes to the nodes {nodes:?}"), PATIENCE, || {
+            VIP.iter().all(has_routes)
+        })?,
+    )
 }
 
 /// From now on nothing arrives from a node, although the router's link stays up.
 pub(crate) fn silence(number: usize) -> Outcome {
     let chain = format!("type filter hook ingress device rack{number} priority 0; policy drop;");
-    on_hub(&format!("nft 'table netdev silence {{ chain rack {{ {chain} }}; }}'"))?;
+    on_hub(&format!(
+        "nft 'table netdev silence {{ chain rack {{ {chain} }}; }}'"
+    ))?;
     Ok(())
 }

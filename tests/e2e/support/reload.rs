@@ -14,8 +14,16 @@ use crate::support::scene::{PATIENCE, Scene, backend};
 
 /// Runs `chinthe reload` on `node`. Returns its exit status and output.
 pub(crate) fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
-    let output = node.command().arg("reload").arg("--config").arg(node.config()).output()?;
-    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+    let output = node
+        .command()
+        .arg("reload")
+        .arg("--config")
+        .arg(node.config())
+        .output()?;
+    Ok((
+        output.status.code(),
+        String::from_utf8([output.stdout, output.stderr].concat())?,
+    ))
 }
 
 /// Replaces the file of `node` and reloads it. Returns the output.
@@ -44,13 +52,22 @@ pub(crate) fn digest(node: &Node) -> Result<String, LabError> {
     let status = node.status()?;
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let own = members.iter().find(|member| member["self"] == true);
-    Ok(own.and_then(|own| own["config"].as_str()).unwrap_or_default().to_owned())
+    Ok(own
+        .and_then(|own| own["config"].as_str())
+        .unwrap_or_default()
+        .to_owned())
 }
 
 pub(crate) fn term(node: &Node) -> Result<u64, LabError> {
     let status = node.status()?;
-    let vip = status["vips"].as_array().into_iter().flatten().find(|vip| vip["name"] == "vi_1");
-    Ok(vip.and_then(|vip| vip["term"].as_u64()).expect("the status has the term of vi_1"))
+    let vip = status["vips"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|vip| vip["name"] == "vi_1");
+    Ok(vip
+        .and_then(|vip| vip["term"].as_u64())
+        .expect("the status has the term of vi_1"))
 }
 
 pub(crate) fn shows(node: &Node, web: &str, health: &str) -> bool {
@@ -61,14 +78,18 @@ pub(crate) fn shows(node: &Node, web: &str, health: &str) -> bool {
 pub(crate) fn ready(scene: &Scene) -> Result<(), LabError> {
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("both backends to be up", PATIENCE, || {
-        ["web1", "web2"].into_iter().all(|web| shows(ha1, web, "up"))
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "up"))
     })
 }
 
 /// Waits for so many answers to requests after `since`. No request may fail.
 pub(crate) fn answers(scene: &Scene, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
     let tally = || scene.client.tally(since);
-    scene.lab.wait_for("the client's answers", PATIENCE, || tally().answered() >= enough)?;
+    scene.lab.wait_for("the client's answers", PATIENCE, || {
+        tally().answered() >= enough
+    })?;
     let tally = tally();
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(["web1", "web2"].map(|web| tally.answers.get(web).copied().unwrap_or_default()))

@@ -1,10 +1,13 @@
-//! The usual start of a test: the default cluster with running daemons, a client and an ARP monitor.
+//! The usual start of a test: the default cluster with running daemons, a client and an ARP
+//! monitor.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ArpMonitor, Sandbox, Sessions, TARGET};
-use chinthe_lab::{Builder, Client, ClientPlan, ConfigSource, ExchangeFailure, Lab, LabError, Machine, Node};
+use chinthe_lab::{
+    Builder, Client, ClientPlan, ConfigSource, ExchangeFailure, Lab, LabError, Machine, Node,
+};
 use serde_json::Value;
 
 use crate::support::program::Program;
@@ -22,7 +25,8 @@ pub(crate) const BELOW_HANG_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest gap if the holder hangs: the default `hang_timeout`, and a failover.
 pub(crate) const HANG: Duration = Duration::from_secs(3);
 
-/// The longest gap if an address has to expire: the lease at the default `hang_timeout`, and the kernel's delay.
+/// The longest gap if an address has to expire: the lease at the default `hang_timeout`, and the
+/// kernel's delay.
 pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
 /// The VIP.
@@ -44,17 +48,23 @@ pub(crate) struct Scene {
 
 /// The default cluster with the real daemon, to be changed before it starts.
 pub(crate) fn post(sandbox: Sandbox) -> Builder {
-    Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(POST.into()))
+    Lab::builder(sandbox)
+        .program(CHINTHE)
+        .config(ConfigSource::Text(POST.into()))
 }
 
-/// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease ends.
+/// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease
+/// ends.
 pub(crate) fn impatient(sandbox: Sandbox) -> Builder {
     post(sandbox).hang_timeout(Duration::from_millis(250))
 }
 
 /// The usual client: 40 requests per second. Tests that need load choose their own interval.
 pub(crate) fn requests_to(target: impl Into<SocketAddr>) -> ClientPlan {
-    ClientPlan { interval: Duration::from_millis(25), ..ClientPlan::of(target) }
+    ClientPlan {
+        interval: Duration::from_millis(25),
+        ..ClientPlan::of(target)
+    }
 }
 
 /// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.
@@ -77,21 +87,31 @@ impl Scene {
     pub(crate) fn watch_at(lab: Lab, target: SocketAddr) -> Result<Self, LabError> {
         let arp_monitor = lab.arp_monitor(target.ip())?;
         let client = lab.client(requests_to(target))?;
-        let scene = Self { client, arp_monitor, lab };
+        let scene = Self {
+            client,
+            arp_monitor,
+            lab,
+        };
         scene.await_home()?;
         // Another node may have been ready first.
         scene.await_drained()?;
         Ok(scene)
     }
 
-    /// Waits until no node keeps a VIP on its loopback interface for connections from before a planned move.
+    /// Waits until no node keeps a VIP on its loopback interface for connections from before a
+    /// planned move.
     pub(crate) fn await_drained(&self) -> Result<(), LabError> {
         let is_drained = |node: &Node| {
-            let leased =
-                node.machine().command("ip").args(["address", "show", "dev", "lo", "dynamic"]).succeed();
+            let leased = node
+                .machine()
+                .command("ip")
+                .args(["address", "show", "dev", "lo", "dynamic"])
+                .succeed();
             leased.expect("ip works").is_empty()
         };
-        self.lab.wait_for("the end of the draining", PATIENCE, || self.lab.nodes().iter().all(is_drained))
+        self.lab.wait_for("the end of the draining", PATIENCE, || {
+            self.lab.nodes().iter().all(is_drained)
+        })
     }
 
     /// The node with this name.
@@ -107,14 +127,19 @@ impl Scene {
     /// Waits until `name` holds the VIP, all running nodes report it, and the client is served.
     pub(crate) fn await_holder(&self, name: &str, timeout: Duration) -> Result<(), LabError> {
         let answers = || self.arp_monitor.holder().as_deref() == Some(name);
-        self.lab.wait_for(&format!("{name} to answer for the VIP"), timeout, answers)?;
+        self.lab
+            .wait_for(&format!("{name} to answer for the VIP"), timeout, answers)?;
         let running = self.lab.nodes().iter().filter(|node| node.daemon().is_ok());
         for node in running {
             let what = format!("{} to say that {name} holds the VIP", node.name());
-            self.lab.wait_for(&what, timeout, || holder(node).as_deref() == Some(name) && is_ready(node))?;
+            self.lab.wait_for(&what, timeout, || {
+                holder(node).as_deref() == Some(name) && is_ready(node)
+            })?;
         }
         let since = Instant::now();
-        self.lab.wait_for("the client to be served", timeout, || self.client.answered_since(since))
+        self.lab.wait_for("the client to be served", timeout, || {
+            self.client.answered_since(since)
+        })
     }
 
     /// Runs `deed` and waits until `to` holds the VIP and serves the client.
@@ -128,17 +153,20 @@ impl Scene {
         let began = Instant::now();
         deed(&self.lab)?;
         let answers = || self.arp_monitor.holder().as_deref() == Some(to);
-        self.lab.wait_for(&format!("{to} to answer for the VIP"), PATIENCE, answers)?;
+        self.lab
+            .wait_for(&format!("{to} to answer for the VIP"), PATIENCE, answers)?;
         // Requests that start from now on reach the new holder.
         let since = Instant::now();
-        self.lab.wait_for("the client to be served", PATIENCE, || self.client.answered_since(since))?;
+        self.lab.wait_for("the client to be served", PATIENCE, || {
+            self.client.answered_since(since)
+        })?;
         let gap = self.client.gap(began);
         eprintln!("{to} holds the VIP; the client was without an answer for {gap:?}");
         Ok((began, gap))
     }
 
-    /// The same for a test about the mechanism that moves the VIP. The client's gap must be shorter than `limit`, which is below the
-    /// time that the next slower mechanism would take.
+    /// The same for a test about the mechanism that moves the VIP. The client's gap must be shorter
+    /// than `limit`, which is below the time that the next slower mechanism would take.
     pub(crate) fn moves_within(
         &self,
         limit: Duration,
@@ -153,10 +181,14 @@ impl Scene {
     /// Waits until each of these connections has carried new data.
     pub(crate) fn await_progress(&self, sessions: &Sessions) -> Result<(), LabError> {
         let since = Instant::now();
-        self.lab.wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(since))
+        self.lab
+            .wait_for("all connections to continue", PATIENCE, || {
+                sessions.have_progressed_since(since)
+            })
     }
 
-    /// Checks that since `began` no more requests have failed than are in flight during a planned move.
+    /// Checks that since `began` no more requests have failed than are in flight during a planned
+    /// move.
     pub(crate) fn assert_only_in_flight_failed(&self, began: Instant) {
         let failures: Vec<ExchangeFailure> = self
             .client
@@ -171,7 +203,12 @@ impl Scene {
     /// Checks that two machines never answered the same ARP request.
     pub(crate) fn assert_one_answerer(&self) {
         assert!(self.arp_monitor.requests() > 0);
-        assert_eq!(self.arp_monitor.double_answers(), 0, "{:?}", self.arp_monitor.doubles());
+        assert_eq!(
+            self.arp_monitor.double_answers(),
+            0,
+            "{:?}",
+            self.arp_monitor.doubles()
+        );
     }
 }
 
@@ -180,7 +217,9 @@ const MOST_IN_FLIGHT: usize = 5;
 
 /// The holder of the VIP in the status of `node`, if it answers and knows one.
 pub(crate) fn holder(node: &Node) -> Option<String> {
-    node.status().ok()?["vips"][0]["holder"].as_str().map(str::to_owned)
+    node.status().ok()?["vips"][0]["holder"]
+        .as_str()
+        .map(str::to_owned)
 }
 
 /// Whether `node` reports that it is ready.
@@ -191,20 +230,36 @@ pub(crate) fn is_ready(node: &Node) -> bool {
 /// A backend in the status of `node`.
 pub(crate) fn backend(node: &Node, name: &str) -> Result<Value, LabError> {
     let status = node.status()?;
-    let backends = status["services"][0]["backends"].as_array().cloned().unwrap_or_default();
-    backends.into_iter().find(|backend| backend["name"] == name).ok_or_else(|| LabError::Answer {
-        node: node.name().into(),
-        problem: format!("no backend called {name}: {status}"),
-    })
+    let backends = status["services"][0]["backends"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    backends
+        .into_iter()
+        .find(|backend| backend["name"] == name)
+        .ok_or_else(|| LabError::Answer {
+            node: node.name().into(),
+            problem: format!("no backend called {name}: {status}"),
+        })
 }
 
 /// The sum over all series of a metric with these labels, each written as `reason="key"`.
 pub(crate) fn sum(node: &Node, family: &str, labels: &[&str]) -> Result<f64, LabError> {
     let text = node.metrics()?;
-    let all = text.lines().filter_map(|line| line.strip_prefix(family)?.strip_prefix('{')?.split_once("} "));
+    let all = text.lines().filter_map(|line| {
+        line.strip_prefix(family)?
+            .strip_prefix('{')?
+            .split_once("} ")
+    });
     // The order of labels doesn't matter.
-    let chosen = all.filter(|(has, _)| labels.iter().all(|label| has.split(',').any(|one| one == *label)));
-    Ok(chosen.filter_map(|(_, value)| value.parse::<f64>().ok()).sum())
+    let chosen = all.filter(|(has, _)| {
+        labels
+            .iter()
+            .all(|label| has.split(',').any(|one| one == *label))
+    });
+    Ok(chosen
+        .filter_map(|(_, value)| value.parse::<f64>().ok())
+        .sum())
 }
 
 /// The number of transitions of the VIP on this node.
@@ -219,5 +274,8 @@ pub(crate) fn has_vip(machine: &Machine) -> bool {
 
 /// Whether the machine has this address.
 pub(crate) fn has_address(machine: &Machine, address: IpAddr) -> bool {
-    machine.namespace().within(|| UdpSocket::bind((address, 0))).is_ok()
+    machine
+        .namespace()
+        .within(|| UdpSocket::bind((address, 0)))
+        .is_ok()
 }

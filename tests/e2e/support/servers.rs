@@ -15,12 +15,16 @@ pub(crate) fn run(command: &mut Command, log: &Path) -> Result<Child, Box<dyn st
 /// The folder of `PostgreSQL`'s programs, which Debian does not add to the search path.
 pub(crate) fn postgres_programs() -> Option<std::path::PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?;
-    versions.filter_map(|version| Some(version.ok()?.path().join("bin"))).max()
+    versions
+        .filter_map(|version| Some(version.ok()?.path().join("bin")))
+        .max()
 }
 
 /// A command that runs on a machine as the user `postgres`, because the server refuses root.
 pub(crate) fn as_postgres(machine: &Machine, program: &Path) -> Command {
     let mut command = machine.command("setpriv");
-    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
+    command
+        .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
+        .arg(program);
     command
 }

@@ -1,4 +1,5 @@
-//! Open connections whose clients are a process of their own. With the servers' ends, one process would have too many open files.
+//! Open connections whose clients are a process of their own. With the servers' ends, one process
+//! would have too many open files.
 
 use std::env;
 use std::error::Error;
@@ -25,9 +26,18 @@ impl SessionProcess {
     /// Returns when all connections work.
     pub(crate) fn start(lab: &Lab, count: usize) -> Result<Self, Box<dyn Error>> {
         let maximum = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+        setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: maximum,
+                maximum,
+            },
+        )?;
         let mut command = lab.machine("client")?.command(env::current_exe()?);
-        command.env(COUNT, count.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .env(COUNT, count.to_string())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = command.spawn()?;
         let answers = BufReader::new(child.stdout.take().ok_or("no pipe")?).lines();
         let mut process = Self { child, answers };
@@ -38,7 +48,11 @@ impl SessionProcess {
     /// Waits until data has passed on all connections that are in use.
     pub(crate) fn await_progress(&mut self) -> Outcome {
         writeln!(self.child.stdin.as_ref().ok_or("no pipe")?)?;
-        assert_eq!(self.answers.next().transpose()?.as_deref(), Some("true"), "all connections continue");
+        assert_eq!(
+            self.answers.next().transpose()?.as_deref(),
+            Some("true"),
+            "all connections continue"
+        );
         Ok(())
     }
 
@@ -48,12 +62,17 @@ impl SessionProcess {
     }
 }
 
-/// Runs the clients if this process was started for that. Each line of the input asks for their progress, and its end closes them.
+/// Runs the clients if this process was started for that. Each line of the input asks for their
+/// progress, and its end closes them.
 pub(crate) fn main() -> Option<ExitCode> {
-    let sessions = Sessions::open(env::var(COUNT).ok()?.parse().ok()?).expect("the connections open");
+    let sessions =
+        Sessions::open(env::var(COUNT).ok()?.parse().ok()?).expect("the connections open");
     for _ in io::stdin().lines().map_while(Result::ok) {
         let since = Instant::now();
-        println!("{}", holds_within(PATIENCE, || sessions.have_progressed_since(since)));
+        println!(
+            "{}",
+            holds_within(PATIENCE, || sessions.have_progressed_since(since))
+        );
     }
     let survivors = sessions.finish();
     eprintln!("{survivors:?}");

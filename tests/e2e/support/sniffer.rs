@@ -39,7 +39,12 @@ impl Packet {
     /// Parses an IP packet. `None` if it is neither TCP nor UDP.
     fn read(bytes: &[u8]) -> Option<Self> {
         let protocol = *bytes.get(9)?;
-        let address = |at: usize| bytes.get(at..at + 4)?.first_chunk::<4>().map(|a| Ipv4Addr::from(*a));
+        let address = |at: usize| {
+            bytes
+                .get(at..at + 4)?
+                .first_chunk::<4>()
+                .map(|a| Ipv4Addr::from(*a))
+        };
         let (from, to) = (address(12)?, address(16)?);
         let whole = bytes.get(..u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?]).into())?;
         let inner = whole.get(usize::from(bytes[0] & 0x0f) * 4..)?;
@@ -49,7 +54,13 @@ impl Packet {
             UDP => (None, inner.get(8..)?.to_vec()),
             _ => return None,
         };
-        Some(Self { from, to, port, flags, payload })
+        Some(Self {
+            from,
+            to,
+            port,
+            flags,
+            payload,
+        })
     }
 }
 
@@ -59,7 +70,11 @@ impl Sniffer {
         let socket = machine.namespace().within(|| {
             let kind = Type::DGRAM.nonblocking().cloexec();
             // With the protocol IPv4 the socket only gets received packets.
-            Socket::new(Domain::PACKET, kind, Some(Protocol::from(i32::from(IPV4.to_be()))))
+            Socket::new(
+                Domain::PACKET,
+                kind,
+                Some(Protocol::from(i32::from(IPV4.to_be()))),
+            )
         })?;
         socket.set_recv_buffer_size(BUFFER)?;
         Ok(Self(socket))

@@ -1,4 +1,5 @@
-//! A cluster for incidents: three nodes, two VIPs and three services with clients, and backends that fail on request.
+//! A cluster for incidents: three nodes, two VIPs and three services with clients, and backends
+//! that fail on request.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -13,7 +14,8 @@ use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, PATIENCE, VIP, holder};
 
-/// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a replica.
+/// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a
+/// replica.
 pub(crate) const CONFIG: &str = r#"
 [cluster]
 name = "shop"
@@ -83,11 +85,16 @@ pub(crate) struct Stage {
 impl Stage {
     /// Returns when ha1 holds both VIPs and no node has a problem.
     pub(crate) fn start(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
-        let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(CONFIG.into()));
+        let lab = Lab::builder(sandbox)
+            .program(CHINTHE)
+            .nodes(3)
+            .config(ConfigSource::Text(CONFIG.into()));
         let lab = lab.start()?;
         let listen = |machine: &str, port: u16, behaviour| -> Result<_, Box<dyn Error>> {
-            let listener =
-                lab.machine(machine)?.namespace().within(|| TcpListener::bind(("0.0.0.0", port)))?;
+            let listener = lab
+                .machine(machine)?
+                .namespace()
+                .within(|| TcpListener::bind(("0.0.0.0", port)))?;
             let behaviour = Arc::new(Mutex::new(behaviour));
             let shared = Arc::clone(&behaviour);
             thread::spawn(move || {
@@ -102,8 +109,18 @@ impl Stage {
         listen("web1", 82, Behaviour::Unavailable)?;
         let app2 = listen("web2", 81, Behaviour::Healthy)?;
         let (interval, timeout) = (Duration::from_millis(50), Duration::from_secs(2));
-        let client = |port| lab.client(ClientPlan { target: (VIP, port).into(), interval, timeout });
-        let stage = Self { _clients: [client(80)?, client(81)?], app2, lab };
+        let client = |port| {
+            lab.client(ClientPlan {
+                target: (VIP, port).into(),
+                interval,
+                timeout,
+            })
+        };
+        let stage = Self {
+            _clients: [client(80)?, client(81)?],
+            app2,
+            lab,
+        };
         stage.await_healthy()?;
         Ok(stage)
     }
@@ -113,7 +130,9 @@ impl Stage {
         let is_healthy = |node: &Node| {
             holder(node).as_deref() == Some("ha1") && node.command().arg("status").succeed().is_ok()
         };
-        self.lab.wait_for("a healthy cluster", 2 * PATIENCE, || self.lab.nodes().iter().all(is_healthy))
+        self.lab.wait_for("a healthy cluster", 2 * PATIENCE, || {
+            self.lab.nodes().iter().all(is_healthy)
+        })
     }
 
     pub(crate) fn set_app2(&self, behaviour: Behaviour) {
@@ -122,7 +141,11 @@ impl Stage {
 
     /// Runs a command of chinthe on ha2.
     pub(crate) fn operate(&self, words: &str) -> Outcome {
-        self.lab.node("ha2")?.command().args(words.split(' ')).succeed()?;
+        self.lab
+            .node("ha2")?
+            .command()
+            .args(words.split(' '))
+            .succeed()?;
         Ok(())
     }
 
@@ -130,7 +153,9 @@ impl Stage {
     pub(crate) fn await_metric(&self, series: &str, wanted: f64) -> Outcome {
         let ha2 = self.lab.node("ha2")?;
         let has_value = || ha2.metric(series).is_ok_and(|value| value == Some(wanted));
-        Ok(self.lab.wait_for(&format!("{series} to be {wanted}"), PATIENCE, has_value)?)
+        Ok(self
+            .lab
+            .wait_for(&format!("{series} to be {wanted}"), PATIENCE, has_value)?)
     }
 }
 

@@ -1,19 +1,20 @@
-//! The votes of a cluster in which a majority of the nodes has to agree on every holder (`quorum = "majority"`): R12 to R14 of `PROTOCOL.md`.
+//! The votes of a cluster in which a majority of the nodes has to agree on every holder
+//! (`quorum = "majority"`): R12 to R14 of `PROTOCOL.md`.
 //!
-//! A node that holds a VIP, or is about to acquire it, requests votes from all members again and again. A member that
-//! has not promised the VIP to another node grants it for a limited time:
+//! A node that holds a VIP, or is about to acquire it, requests votes from all members again and
+//! again. A member that has not promised the VIP to another node grants it for a limited time:
 //!
 //! ```text
 //!   holder    requests ───────────────────── grant expires, by the holder's clock
 //!   member        └─ promises ─────────────────────── promise expires, by the member's clock
 //! ```
 //!
-//! The holder counts from its request, and a little less. The member counts from the request's arrival. So the grant
-//! expires first, although the two clocks show different times.
+//! The holder counts from its request, and a little less. The member counts from the request's
+//! arrival. So the grant expires first, although the two clocks show different times.
 //!
-//! The grants also cover what the kernel does after the daemon has died: the guard's hold ends with the grants, and
-//! beacons, which keep the fence open, are sent only while the grants last longer than the fence. With shorter grants
-//! the guard keeps the fence open until they end.
+//! The grants also cover what the kernel does after the daemon has died: the guard's hold ends with
+//! the grants, and beacons, which keep the fence open, are sent only while the grants last longer
+//! than the fence. With shorter grants the guard keeps the fence open until they end.
 
 mod votes;
 
@@ -28,7 +29,8 @@ use crate::message::{Grant, Incarnation, RequestedVip, VoteRequest};
 use crate::time::Time;
 use crate::timing::{SLOWEST, Timing, grant_for_holder};
 
-/// The time until a request without a majority's answer is repeated. It doubles up to the second value.
+/// The time until a request without a majority's answer is repeated. It doubles up to the second
+/// value.
 const FIRST_RETRY: Duration = Duration::from_millis(2);
 const LONGEST_RETRY: Duration = Duration::from_millis(20);
 
@@ -40,7 +42,8 @@ pub struct Quorum {
     grant_time: Duration,
     /// The usual time between two requests.
     request_interval: Duration,
-    /// This node grants nothing before: promises that it made before a restart may still be valid (R14).
+    /// This node grants nothing before: promises that it made before a restart may still be valid
+    /// (R14).
     grants_from: Time,
     vips: BTreeMap<VipId, Votes>,
     /// Until then a vote can name a larger cluster than this node's configuration.
@@ -84,7 +87,10 @@ impl Quorum {
             grant_time,
             request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
-            vips: vips.into_iter().map(|vip| (vip, Votes::default())).collect(),
+            vips: vips
+                .into_iter()
+                .map(|vip| (vip, Votes::default()))
+                .collect(),
             larger_until: Time::ZERO,
             requested_at: None,
             last_stamp: Time::ZERO,
@@ -95,9 +101,18 @@ impl Quorum {
     }
 
     /// Continues with other VIPs or other times.
-    pub(crate) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, timing: Timing, now: Time) {
-        let Self { grant_time, request_interval, vips, .. } =
-            Self::new(self.me, self.expected_nodes, vips, timing, now);
+    pub(crate) fn reload(
+        &mut self,
+        vips: impl IntoIterator<Item = VipId>,
+        timing: Timing,
+        now: Time,
+    ) {
+        let Self {
+            grant_time,
+            request_interval,
+            vips,
+            ..
+        } = Self::new(self.me, self.expected_nodes, vips, timing, now);
         if grant_time != self.grant_time {
             // The grants that this node has can expire before its next regular request.
             (self.requested_at, self.attempts, self.urgent_until) = (None, 0, now + grant_time * 2);
@@ -108,12 +123,19 @@ impl Quorum {
     }
 
     pub(crate) fn save(&self) -> SavedVotes {
-        SavedVotes { grants_from: self.grants_from, vips: self.vips.clone().into_iter().collect() }
+        SavedVotes {
+            grants_from: self.grants_from,
+            vips: self.vips.clone().into_iter().collect(),
+        }
     }
 
     pub(crate) fn restore(&mut self, old: SavedVotes, now: Time) {
         self.grants_from = old.grants_from;
-        if old.vips.iter().any(|(_, votes)| votes.expected_nodes(now) > Some(self.expected_nodes)) {
+        if old
+            .vips
+            .iter()
+            .any(|(_, votes)| votes.expected_nodes(now) > Some(self.expected_nodes))
+        {
             self.larger_until = now + SLOWEST.grant();
         }
         self.keep_votes(old.vips, now);
@@ -131,13 +153,19 @@ impl Quorum {
         }
     }
 
-    /// The number of nodes of the cluster: as configured here or on a member that grants something, whichever is larger.
+    /// The number of nodes of the cluster: as configured here or on a member that grants something,
+    /// whichever is larger.
     pub fn expected_nodes(&self, now: Time) -> u16 {
         if now >= self.larger_until {
-            // Each decision about a VIP asks for this number, so the usual case must not search all VIPs.
+            // Each decision about a VIP asks for this number, so the usual case must not search all
+            // VIPs.
             return self.expected_nodes;
         }
-        let elsewhere = self.vips.values().filter_map(|votes| votes.expected_nodes(now)).max();
+        let elsewhere = self
+            .vips
+            .values()
+            .filter_map(|votes| votes.expected_nodes(now))
+            .max();
         elsewhere.unwrap_or_default().max(self.expected_nodes)
     }
 
@@ -148,7 +176,10 @@ impl Quorum {
 
     /// The nodes that grant a VIP to this node, including this node.
     pub fn granted_by(&self, vip: VipId, now: Time) -> impl Iterator<Item = MemberId> {
-        self.vips.get(&vip).into_iter().flat_map(move |votes| votes.granted_by(now))
+        self.vips
+            .get(&vip)
+            .into_iter()
+            .flat_map(move |votes| votes.granted_by(now))
     }
 
     /// The node to which this node has promised a VIP.
@@ -156,9 +187,13 @@ impl Quorum {
         self.vips.get(&vip)?.promised_to(now)
     }
 
-    /// Until when a majority grants a VIP to this node, by this node's clock (R13). In the past if too few nodes do.
+    /// Until when a majority grants a VIP to this node, by this node's clock (R13). In the past if
+    /// too few nodes do.
     pub(crate) fn granted_until(&self, vip: VipId, now: Time) -> Time {
-        self.vips.get(&vip).and_then(|votes| votes.granted_until(self.needed(now))).unwrap_or(Time::ZERO)
+        self.vips
+            .get(&vip)
+            .and_then(|votes| votes.granted_until(self.needed(now)))
+            .unwrap_or(Time::ZERO)
     }
 
     /// Handles a member's request. Returns what it is granted, if anything.
@@ -188,7 +223,12 @@ impl Quorum {
             }
         }
         let expected_nodes = self.expected_nodes;
-        (!vips.is_empty()).then_some(Grant { requested_at, valid_for, expected_nodes, vips })
+        (!vips.is_empty()).then_some(Grant {
+            requested_at,
+            valid_for,
+            expected_nodes,
+            vips,
+        })
     }
 
     /// Records a member's answer to one of this node's requests.
@@ -198,7 +238,10 @@ impl Quorum {
             return;
         }
         let until = self.grant_end(requested_at, grant.valid_for);
-        let vote = Vote { until, expected_nodes: grant.expected_nodes };
+        let vote = Vote {
+            until,
+            expected_nodes: grant.expected_nodes,
+        };
         if grant.expected_nodes > self.expected_nodes {
             self.larger_until = self.larger_until.max(until);
         }
@@ -227,7 +270,9 @@ impl Quorum {
     pub(crate) fn set_intent(&mut self, vip: VipId, intent: Intent, term: u32, now: Time) {
         let since = self.next_stamp(now);
         let me = self.me;
-        let Some(votes) = self.vips.get_mut(&vip) else { return };
+        let Some(votes) = self.vips.get_mut(&vip) else {
+            return;
+        };
         match (votes.set_intent(intent, term, since), intent) {
             (Intent::None, Intent::Acquire | Intent::Hold) => {
                 self.requested_at = None;
@@ -238,29 +283,45 @@ impl Quorum {
                 votes.end_unused_promise(me, Incarnation::default(), u64::MAX);
                 self.unused.push(vip);
             }
-            // After a hold the promises have to expire, because the guard may still have the addresses.
+            // After a hold the promises have to expire, because the guard may still have the
+            // addresses.
             (Intent::Hold | Intent::None, Intent::None)
             | (Intent::Acquire | Intent::Hold, Intent::Acquire | Intent::Hold) => {}
         }
     }
 
-    /// The request to all members, if one is due. If an advertisement is sent now, the request joins it up to half an
-    /// interval early, so that both wake the members once.
+    /// The request to all members, if one is due. If an advertisement is sent now, the request
+    /// joins it up to half an interval early, so that both wake the members once.
     pub(crate) fn next_request(&mut self, now: Time, advertises: bool) -> Option<VoteRequest> {
-        let joins = advertises && self.requested_at.is_none_or(|at| now >= at + self.request_interval / 2);
+        let joins = advertises
+            && self
+                .requested_at
+                .is_none_or(|at| now >= at + self.request_interval / 2);
         if now < self.request_due_at(now)? && !joins {
             return None;
         }
         self.last_stamp = self.next_stamp(now);
         let (requested_at, valid_for) = (self.last_stamp.as_nanos(), self.grant_time);
-        let own_vote = Vote { until: self.grant_end(now, valid_for), expected_nodes: self.expected_nodes };
+        let own_vote = Vote {
+            until: self.grant_end(now, valid_for),
+            expected_nodes: self.expected_nodes,
+        };
         let mut vips = Vec::new();
         for (vip, votes) in &mut self.vips {
-            let Some(term) = votes.requested_term() else { continue };
+            let Some(term) = votes.requested_term() else {
+                continue;
+            };
             vips.push(RequestedVip { vip: *vip, term });
             // This node votes too. Its own promise to another node binds it.
             if now >= self.grants_from
-                && votes.promise(self.me, Incarnation::default(), term, requested_at, now, now + valid_for)
+                && votes.promise(
+                    self.me,
+                    Incarnation::default(),
+                    term,
+                    requested_at,
+                    now,
+                    now + valid_for,
+                )
             {
                 votes.record_vote(self.me, self.last_stamp, own_vote);
             }
@@ -268,11 +329,17 @@ impl Quorum {
         self.requested_at = Some(now);
         self.attempts = self.attempts.saturating_add(1);
         let unused = std::mem::take(&mut self.unused);
-        Some(VoteRequest { requested_at, valid_for, vips, unused })
+        Some(VoteRequest {
+            requested_at,
+            valid_for,
+            vips,
+            unused,
+        })
     }
 
-    /// The time that the next request carries. A grant names its request by this time, so two requests never have the same one.
-    /// Otherwise a grant for a term that has just ended would count for the next term.
+    /// The time that the next request carries. A grant names its request by this time, so two
+    /// requests never have the same one. Otherwise a grant for a term that has just ended would
+    /// count for the next term.
     fn next_stamp(&self, now: Time) -> Time {
         now.max(self.last_stamp + Duration::from_nanos(1))
     }
@@ -283,14 +350,23 @@ impl Quorum {
             return Some(now);
         }
         self.requested_votes().next()?;
-        let Some(requested_at) = self.requested_at else { return Some(now) };
+        let Some(requested_at) = self.requested_at else {
+            return Some(now);
+        };
         let is_urgent = now < self.urgent_until && !self.is_answered(now);
         // Usually the next advertisement comes first and takes the request along.
-        Some(requested_at + if is_urgent { self.retry_delay() } else { self.request_interval * 5 / 4 })
+        Some(
+            requested_at
+                + if is_urgent {
+                    self.retry_delay()
+                } else {
+                    self.request_interval * 5 / 4
+                },
+        )
     }
 
-    /// The first retry comes soon: the member may have refused only because a resignation had not arrived yet. If a
-    /// promise to another node has to expire, more frequent requests don't help.
+    /// The first retry comes soon: the member may have refused only because a resignation had not
+    /// arrived yet. If a promise to another node has to expire, more frequent requests don't help.
     fn retry_delay(&self) -> Duration {
         let doublings = self.attempts.saturating_sub(1).min(4);
         (FIRST_RETRY * 2_u32.pow(doublings)).min(LONGEST_RETRY)
@@ -298,13 +374,24 @@ impl Quorum {
 
     /// Whether a majority has granted everything that the last request asked for.
     fn is_answered(&self, now: Time) -> bool {
-        let Some(requested_at) = self.requested_at else { return false };
-        let (end, needed) = (self.grant_end(requested_at, self.grant_time), self.needed(now));
-        self.requested_votes().all(|votes| votes.granted_until(needed).is_some_and(|until| until >= end))
+        let Some(requested_at) = self.requested_at else {
+            return false;
+        };
+        let (end, needed) = (
+            self.grant_end(requested_at, self.grant_time),
+            self.needed(now),
+        );
+        self.requested_votes().all(|votes| {
+            votes
+                .granted_until(needed)
+                .is_some_and(|until| until >= end)
+        })
     }
 
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
-        self.vips.values().filter(|votes| votes.requested_term().is_some())
+        self.vips
+            .values()
+            .filter(|votes| votes.requested_term().is_some())
     }
 
     /// When a grant expires for its holder.

@@ -1,9 +1,12 @@
-//! Requests and grants between a few nodes, without a network. A grant is valid for 500 ms, 450 ms by its holder's clock.
+//! Requests and grants between a few nodes, without a network. A grant is valid for 500 ms, 450 ms
+//! by its holder's clock.
 
 use super::*;
 
-const TIMING: Timing =
-    Timing { interval: Duration::from_millis(100), hang_timeout: Duration::from_millis(250) };
+const TIMING: Timing = Timing {
+    interval: Duration::from_millis(100),
+    hang_timeout: Duration::from_millis(250),
+};
 const VIP: VipId = VipId(1);
 
 fn at(milliseconds: u64) -> Time {
@@ -31,7 +34,14 @@ fn request_for(term: u32, requested_at: Time) -> VoteRequest {
 
 /// Whether `voter` grants the VIP to node `from`.
 fn grants(voter: &mut Quorum, from: u64, term: u32, now: Time) -> bool {
-    voter.answer_request(MemberId(from), incarnation(from), &request_for(term, now), now).is_some()
+    voter
+        .answer_request(
+            MemberId(from),
+            incarnation(from),
+            &request_for(term, now),
+            now,
+        )
+        .is_some()
 }
 
 /// Whether a majority grants the VIP to a node for another 300 ms.
@@ -46,7 +56,9 @@ fn next_request(node: &mut Quorum, now: Time) -> VoteRequest {
 
 /// Sends the node's request to `voters` if one is due, and their grants back.
 fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
-    let Some(request) = node.next_request(now, false) else { return };
+    let Some(request) = node.next_request(now, false) else {
+        return;
+    };
     for voter in voters {
         if let Some(grant) = voter.answer_request(node.me, incarnation(node.me.0), &request, now) {
             node.record_grant(voter.me, &grant, now);
@@ -79,8 +91,16 @@ fn a_restarted_node_has_to_wait_for_the_promise_to_its_former_incarnation() {
     let mut voter = node(3, 3);
     assert!(grants(&mut voter, 1, 1, at(0)));
     let request = request_for(2, at(0));
-    assert!(voter.answer_request(MemberId(1), incarnation(99), &request, at(100)).is_none());
-    assert!(voter.answer_request(MemberId(1), incarnation(99), &request, at(500)).is_some());
+    assert!(
+        voter
+            .answer_request(MemberId(1), incarnation(99), &request, at(100))
+            .is_none()
+    );
+    assert!(
+        voter
+            .answer_request(MemberId(1), incarnation(99), &request, at(500))
+            .is_some()
+    );
 }
 
 #[test]
@@ -102,7 +122,10 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
     let mut alone = Quorum::new(MemberId(1), 1, [VIP], TIMING, at(0));
     alone.set_intent(VIP, Intent::Acquire, 1, at(10));
     request_votes(&mut alone, &mut [], at(10));
-    assert!(!has_majority(&alone, at(10)), "it does not vote for itself either");
+    assert!(
+        !has_majority(&alone, at(10)),
+        "it does not vote for itself either"
+    );
 }
 
 #[test]
@@ -110,12 +133,20 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     let (mut one, mut voter) = (node(1, 3), node(3, 3));
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     let request = next_request(&mut one, at(0));
-    let late_grant =
-        voter.answer_request(MemberId(1), incarnation(1), &request, at(0)).expect("the VIP is free");
+    let late_grant = voter
+        .answer_request(MemberId(1), incarnation(1), &request, at(0))
+        .expect("the VIP is free");
     one.set_intent(VIP, Intent::None, 1, at(10));
     let request = next_request(&mut one, at(10));
-    assert_eq!((&request.unused[..], &request.vips[..]), (&[VIP][..], &[][..]));
-    assert!(voter.answer_request(MemberId(1), incarnation(1), &request, at(10)).is_none());
+    assert_eq!(
+        (&request.unused[..], &request.vips[..]),
+        (&[VIP][..], &[][..])
+    );
+    assert!(
+        voter
+            .answer_request(MemberId(1), incarnation(1), &request, at(10))
+            .is_none()
+    );
     assert!(grants(&mut voter, 2, 1, at(10)), "the VIP is free again");
 
     one.set_intent(VIP, Intent::Acquire, 1, at(20));
@@ -133,8 +164,16 @@ fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
     let giving_back = next_request(&mut one, at(10));
     one.set_intent(VIP, Intent::Acquire, 1, at(20));
     let newer = next_request(&mut one, at(20));
-    assert!(voter.answer_request(MemberId(1), incarnation(1), &newer, at(21)).is_some());
-    assert!(voter.answer_request(MemberId(1), incarnation(1), &giving_back, at(22)).is_none());
+    assert!(
+        voter
+            .answer_request(MemberId(1), incarnation(1), &newer, at(21))
+            .is_some()
+    );
+    assert!(
+        voter
+            .answer_request(MemberId(1), incarnation(1), &giving_back, at(22))
+            .is_none()
+    );
     assert!(!grants(&mut voter, 2, 1, at(23)));
 }
 
@@ -144,7 +183,11 @@ fn grants_are_not_given_back_after_a_hold() {
     one.set_intent(VIP, Intent::Hold, 1, at(0));
     one.next_request(at(0), false);
     one.set_intent(VIP, Intent::None, 1, at(10));
-    assert_eq!(one.request_due_at(at(10)), None, "the guard may still have the addresses");
+    assert_eq!(
+        one.request_due_at(at(10)),
+        None,
+        "the guard may still have the addresses"
+    );
 }
 
 #[test]
@@ -183,11 +226,17 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
-    assert_eq!(one.request_due_at(at(20)), Some(at(145)), "a majority has answered");
+    assert_eq!(
+        one.request_due_at(at(20)),
+        Some(at(145)),
+        "a majority has answered"
+    );
     for n in 0..60 {
         request_votes(&mut one, &mut [], at(120 + 20 * n));
     }
-    let last = one.request_due_at(at(2000)).expect("the VIP is still requested");
+    let last = one
+        .request_due_at(at(2000))
+        .expect("the VIP is still requested");
     request_votes(&mut one, &mut [], last);
     assert_eq!(
         one.request_due_at(last),
@@ -203,9 +252,16 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
     one.set_intent(VIP, Intent::Hold, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!(one.next_request(at(49), true), None);
-    assert_eq!(one.next_request(at(60), false), None, "there is no advertisement");
+    assert_eq!(
+        one.next_request(at(60), false),
+        None,
+        "there is no advertisement"
+    );
     assert!(one.next_request(at(60), true).is_some());
-    assert!(one.next_request(at(64), false).is_some(), "no member has answered");
+    assert!(
+        one.next_request(at(64), false).is_some(),
+        "no member has answered"
+    );
 }
 
 #[test]
@@ -222,7 +278,11 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     one.record_grant(MemberId(2), &grant(at(5000)), at(0));
     assert!(!has_majority(&one, at(0)), "the request is in the future");
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
-    assert_eq!(one.granted_until(VIP, at(1)), at(450), "a grant is valid no longer than requested");
+    assert_eq!(
+        one.granted_until(VIP, at(1)),
+        at(450),
+        "a grant is valid no longer than requested"
+    );
 }
 
 #[test]
@@ -234,8 +294,9 @@ fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
     one.set_intent(VIP, Intent::Acquire, 2, at(0));
     let new = next_request(&mut one, at(0));
     for (request, counts) in [(old, false), (new, true)] {
-        let grant =
-            voter.answer_request(MemberId(1), incarnation(1), &request, at(1)).expect("the VIP is free");
+        let grant = voter
+            .answer_request(MemberId(1), incarnation(1), &request, at(1))
+            .expect("the VIP is free");
         one.record_grant(MemberId(3), &grant, at(1));
         assert_eq!(has_majority(&one, at(1)), counts);
     }

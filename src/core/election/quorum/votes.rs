@@ -1,4 +1,5 @@
-//! The votes for one VIP: what this node has promised to another one, and what the members have granted to this node.
+//! The votes for one VIP: what this node has promised to another one, and what the members have
+//! granted to this node.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ pub(super) struct Votes {
 #[serde(default)]
 struct Promise {
     to: MemberId,
-    /// After a restart the same node has to wait like any other, because its guard may still hold the VIP.
+    /// After a restart the same node has to wait like any other, because its guard may still hold
+    /// the VIP.
     incarnation: Incarnation,
     term: u32,
     /// The latest request that it answers, by the other node's clock.
@@ -72,27 +74,43 @@ impl Votes {
             }
             Some(known) if now < known.until => false,
             Some(_) | None => {
-                self.promise = Some(Promise { to, incarnation, term, requested_at, until });
+                self.promise = Some(Promise {
+                    to,
+                    incarnation,
+                    term,
+                    requested_at,
+                    until,
+                });
                 true
             }
         }
     }
 
-    /// Ends the promise to a candidate that has not used it. A newer request of the candidate keeps it.
-    pub(super) fn end_unused_promise(&mut self, from: MemberId, incarnation: Incarnation, requested_at: u64) {
+    /// Ends the promise to a candidate that has not used it. A newer request of the candidate keeps
+    /// it.
+    pub(super) fn end_unused_promise(
+        &mut self,
+        from: MemberId,
+        incarnation: Incarnation,
+        requested_at: u64,
+    ) {
         self.promise.take_if(|known| {
-            (known.to, known.incarnation) == (from, incarnation) && known.requested_at <= requested_at
+            (known.to, known.incarnation) == (from, incarnation)
+                && known.requested_at <= requested_at
         });
     }
 
     /// Ends the promise for a hold that is over.
     pub(super) fn record_resignation(&mut self, of: MemberId, term: u32) {
-        self.promise.take_if(|known| known.to == of && known.term <= term);
+        self.promise
+            .take_if(|known| known.to == of && known.term <= term);
     }
 
     /// The node that has this node's promise.
     pub(super) fn promised_to(&self, now: Time) -> Option<MemberId> {
-        self.promise.filter(|promise| now < promise.until).map(|promise| promise.to)
+        self.promise
+            .filter(|promise| now < promise.until)
+            .map(|promise| promise.to)
     }
 
     /// Sets what this node requests, and returns the intent before.
@@ -102,7 +120,11 @@ impl Votes {
             self.clear();
         } else {
             let since = self.request.map_or(now, |request| request.since);
-            self.request = Some(Request { since, intent, term });
+            self.request = Some(Request {
+                since,
+                intent,
+                term,
+            });
         }
         before
     }
@@ -115,7 +137,10 @@ impl Votes {
     /// Records a member's answer to the request of `requested_at`.
     pub(super) fn record_vote(&mut self, from: MemberId, requested_at: Time, vote: Vote) {
         // This node has given back the grants for earlier requests.
-        if self.request.is_none_or(|request| requested_at < request.since) {
+        if self
+            .request
+            .is_none_or(|request| requested_at < request.since)
+        {
             return;
         }
         let latest = self.received.entry(from).or_insert(vote);
@@ -138,11 +163,18 @@ impl Votes {
 
     /// The members that grant the VIP now.
     pub(super) fn granted_by(&self, now: Time) -> impl Iterator<Item = MemberId> {
-        self.received.iter().filter(move |(_, vote)| now < vote.until).map(|(member, _)| *member)
+        self.received
+            .iter()
+            .filter(move |(_, vote)| now < vote.until)
+            .map(|(member, _)| *member)
     }
 
     /// The largest number of nodes in the configurations of these members.
     pub(super) fn expected_nodes(&self, now: Time) -> Option<u16> {
-        self.received.values().filter(|vote| now < vote.until).map(|vote| vote.expected_nodes).max()
+        self.received
+            .values()
+            .filter(|vote| now < vote.until)
+            .map(|vote| vote.expected_nodes)
+            .max()
     }
 }

@@ -1,4 +1,5 @@
-//! Nodes without the cluster's secret have no effect on gossip, and nodes with the secret have no lasting effect.
+//! Nodes without the cluster's secret have no effect on gossip, and nodes with the secret have no
+//! lasting effect.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +20,10 @@ use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route};
 const NOW: Time = Time::from_nanos(1 << 50);
 
 fn route_to(to: SocketAddr) -> Route {
-    Route { from: address(66).ip(), to: to.ip() }
+    Route {
+        from: address(66).ip(),
+        to: to.ip(),
+    }
 }
 
 /// A program at address 66 that sends its own messages.
@@ -33,8 +37,18 @@ impl Attacker {
     fn new(network: &Arc<Network>, secret: &[u8], cluster: &str) -> Self {
         let keyring = Keyring::new(secret, cluster);
         let id = member_id("mallory");
-        let envelope = Envelope::new(keyring, Channel::Gossip, id, Incarnation([66; 16]), [66; 32]);
-        Self { network: Arc::clone(network), inbox: network.connect(66), envelope }
+        let envelope = Envelope::new(
+            keyring,
+            Channel::Gossip,
+            id,
+            Incarnation([66; 16]),
+            [66; 32],
+        );
+        Self {
+            network: Arc::clone(network),
+            inbox: network.connect(66),
+            envelope,
+        }
     }
 
     fn send(&self, datagram: &[u8], to: SocketAddr) {
@@ -45,10 +59,20 @@ impl Attacker {
     async fn prove(&mut self, to: SocketAddr) {
         self.seal_and_send(b"", to);
         loop {
-            let (datagram, from) = self.inbox.recv().await.expect("the network keeps the sender");
+            let (datagram, from) = self
+                .inbox
+                .recv()
+                .await
+                .expect("the network keeps the sender");
             if from == to
-                && let Ok(Opened::Reply(proof)) =
-                    self.envelope.open(&datagram, Route { from: to.ip(), to: address(66).ip() }, NOW)
+                && let Ok(Opened::Reply(proof)) = self.envelope.open(
+                    &datagram,
+                    Route {
+                        from: to.ip(),
+                        to: address(66).ip(),
+                    },
+                    NOW,
+                )
             {
                 self.send(&proof, to);
                 return;
@@ -66,7 +90,11 @@ impl Attacker {
 /// The identity of `peer` in chitchat's messages, as `observer` sees it.
 fn id(peer: &Peer, observer: &Peer, number: u8) -> Id {
     let generation = observer.directory().members[&peer.name].generation;
-    Id { name: peer.name.clone(), generation, address: address(number) }
+    Id {
+        name: peer.name.clone(),
+        generation,
+        address: address(number),
+    }
 }
 
 fn count_rejected(peer: &Peer, why: Reject) -> usize {
@@ -102,22 +130,36 @@ async fn datagrams_of_strangers_have_no_effect_and_are_counted() {
     let network = Network::new();
     let peers = start_nodes(&network, 2);
     wait_until_all_are_live(&peers).await;
-    let ghost = Id { name: "ghost".into(), generation: 1, address: address(66) };
+    let ghost = Id {
+        name: "ghost".into(),
+        generation: 1,
+        address: address(66),
+    };
     let message = forge::syn(CLUSTER, &[(ghost, 7)]);
     let mut wrong_secret = Attacker::new(&network, b"another secret of thirty-two byte", CLUSTER);
     let mut wrong_cluster = Attacker::new(&network, SECRET, "another cluster");
     for _ in 0..10 {
         // Without an envelope, with another secret, of another cluster, and with a changed byte.
-        wrong_secret.send(&[&b"no envelope ".repeat(8), &*message].concat(), address(1));
+        wrong_secret.send(
+            &[&b"no envelope ".repeat(8), &*message].concat(),
+            address(1),
+        );
         wrong_secret.seal_and_send(&message, address(1));
         wrong_cluster.seal_and_send(&message, address(1));
-        let mut changed =
-            Attacker::new(&network, SECRET, CLUSTER).envelope.seal(&message, route_to(address(1))).concat();
+        let mut changed = Attacker::new(&network, SECRET, CLUSTER)
+            .envelope
+            .seal(&message, route_to(address(1)))
+            .concat();
         changed[50] ^= 1;
         wrong_secret.send(&changed, address(1));
         sleep(Duration::from_millis(100)).await;
     }
-    for why in [Reject::Version, Reject::Key, Reject::Cluster, Reject::Forged] {
+    for why in [
+        Reject::Version,
+        Reject::Key,
+        Reject::Cluster,
+        Reject::Forged,
+    ] {
         assert!(count_rejected(&peers[0], why) >= 10, "{why:?}");
     }
     assert_eq!(peers[0].directory().members.len(), 1);
@@ -158,14 +200,20 @@ async fn recorded_datagrams_are_refused() {
     }
     sleep(Duration::from_secs(5)).await;
     assert_eq!(restarted.directory().members.len(), 0);
-    assert!(count_rejected(&restarted, Reject::Unproven) + count_rejected(&restarted, Reject::Replayed) > 0);
+    assert!(
+        count_rejected(&restarted, Reject::Unproven) + count_rejected(&restarted, Reject::Replayed)
+            > 0
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn gossip_recovers_from_a_contradictory_version() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let victim = id(&peers[1], &peers[0], 2);
-    attacker.seal_and_send(&forge::ack(&victim, &[("cfg", "x", 10_000)], Some(5_000)), address(1));
+    attacker.seal_and_send(
+        &forge::ack(&victim, &[("cfg", "x", 10_000)], Some(5_000)),
+        address(1),
+    );
     wait_until_gossip_has_restarted(&peers).await;
 }
 
@@ -173,7 +221,10 @@ async fn gossip_recovers_from_a_contradictory_version() {
 async fn gossip_recovers_from_a_key_that_is_not_ascii() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let victim = id(&peers[1], &peers[0], 2);
-    attacker.seal_and_send(&forge::ack(&victim, &[("été", "x", 10_000)], None), address(1));
+    attacker.seal_and_send(
+        &forge::ack(&victim, &[("été", "x", 10_000)], None),
+        address(1),
+    );
     wait_until_gossip_has_restarted(&peers).await;
 }
 
@@ -181,11 +232,17 @@ async fn gossip_recovers_from_a_key_that_is_not_ascii() {
 async fn a_node_s_own_values_can_t_be_replaced_by_others() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let victim = id(&peers[0], &peers[1], 1);
-    attacker.seal_and_send(&forge::ack(&victim, &[("rl", "254", 500)], None), address(1));
+    attacker.seal_and_send(
+        &forge::ack(&victim, &[("rl", "254", 500)], None),
+        address(1),
+    );
     sleep(Duration::from_secs(2)).await;
     assert_eq!(peers[1].value("node1", "rl"), Some("1".into()));
     assert!(!peers[0].has_died());
-    attacker.seal_and_send(&forge::ack(&victim, &[("rl", "254", u64::MAX)], None), address(1));
+    attacker.seal_and_send(
+        &forge::ack(&victim, &[("rl", "254", u64::MAX)], None),
+        address(1),
+    );
     wait_until_gossip_has_restarted(&peers).await;
 }
 
@@ -194,7 +251,16 @@ async fn invented_nodes_do_not_displace_members_from_the_directory() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let ghosts = |heartbeat: u64| {
         (0..150_u64)
-            .map(|n| (Id { name: format!("a-ghost{n}"), generation: 1, address: address(67) }, heartbeat))
+            .map(|n| {
+                (
+                    Id {
+                        name: format!("a-ghost{n}"),
+                        generation: 1,
+                        address: address(67),
+                    },
+                    heartbeat,
+                )
+            })
             .collect::<Vec<_>>()
     };
     for heartbeat in 1..20 {
@@ -202,16 +268,34 @@ async fn invented_nodes_do_not_displace_members_from_the_directory() {
         sleep(Duration::from_millis(100)).await;
     }
     let directory = peers[0].directory();
-    assert_eq!(directory.members.len(), super::super::directory::MAX_MEMBERS);
+    assert_eq!(
+        directory.members.len(),
+        super::super::directory::MAX_MEMBERS
+    );
     assert!(directory.members["node2"].live && directory.members["node3"].live);
-    assert!(peers[0].has_reported(|report| matches!(report, Report::Dropped { why: Dropped::Foreign, .. })));
+    assert!(peers[0].has_reported(|report| matches!(
+        report,
+        Report::Dropped {
+            why: Dropped::Foreign,
+            ..
+        }
+    )));
 }
 
 #[tokio::test(start_paused = true)]
 async fn more_invented_nodes_than_fit_into_a_datagram_restart_gossip() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let ghosts: Vec<_> = (0..1_100_u64)
-        .map(|n| (Id { name: format!("ghost{n}"), generation: n, address: address(67) }, 1))
+        .map(|n| {
+            (
+                Id {
+                    name: format!("ghost{n}"),
+                    generation: n,
+                    address: address(67),
+                },
+                1,
+            )
+        })
         .collect();
     attacker.seal_and_send(&forge::syn(CLUSTER, &ghosts), address(1));
     wait_until("chitchat is stopped", || peers[0].has_died()).await;
@@ -224,7 +308,10 @@ async fn authentic_datagrams_that_are_not_messages_are_counted() {
     attacker.seal_and_send(&forge::too_many_blocks(), address(1));
     attacker.seal_and_send(b"junk", address(1));
     attacker.seal_and_send(&forge::message(2, &[2, 1, 0, 9, 0]), address(1));
-    wait_until("all are refused", || count_rejected(&peers[0], Reject::Malformed) == before + 3).await;
+    wait_until("all are refused", || {
+        count_rejected(&peers[0], Reject::Malformed) == before + 3
+    })
+    .await;
     assert!(!peers[0].has_died());
 }
 
@@ -234,7 +321,10 @@ async fn an_impossible_generation_is_ignored() {
     let mut victim = id(&peers[1], &peers[0], 2);
     victim.generation = u64::MAX;
     for heartbeat in 1..20 {
-        attacker.seal_and_send(&forge::syn(CLUSTER, &[(victim.clone(), heartbeat)]), address(1));
+        attacker.seal_and_send(
+            &forge::syn(CLUSTER, &[(victim.clone(), heartbeat)]),
+            address(1),
+        );
         sleep(Duration::from_millis(100)).await;
     }
     assert!(peers[0].directory().members["node2"].generation < u64::MAX);
@@ -242,17 +332,27 @@ async fn an_impossible_generation_is_ignored() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_65th_node_finds_the_cluster_full() {
-    // Invented nodes need less time than real ones. The three real ones have started together, so their names decide.
+    // Invented nodes need less time than real ones. The three real ones have started together, so
+    // their names decide.
     let (_network, peers, mut attacker) = start_with_insider().await;
     attacker.prove(address(2)).await;
     attacker.prove(address(3)).await;
     for heartbeat in 1..20 {
-        let earlier =
-            (0..62).map(|n| Id { name: format!("earlier{n}"), generation: 1, address: address(67) });
-        let message = forge::syn(CLUSTER, &earlier.map(|id| (id, heartbeat)).collect::<Vec<_>>());
+        let earlier = (0..62).map(|n| Id {
+            name: format!("earlier{n}"),
+            generation: 1,
+            address: address(67),
+        });
+        let message = forge::syn(
+            CLUSTER,
+            &earlier.map(|id| (id, heartbeat)).collect::<Vec<_>>(),
+        );
         (1..=3).for_each(|node| attacker.seal_and_send(&message, address(node)));
         sleep(Duration::from_millis(100)).await;
     }
     let is_full = |peer: &Peer| peer.has_reported(|report| *report == Report::ClusterFull);
-    assert_eq!(peers.iter().map(is_full).collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(
+        peers.iter().map(is_full).collect::<Vec<_>>(),
+        [false, false, true]
+    );
 }

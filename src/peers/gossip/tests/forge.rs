@@ -12,18 +12,34 @@ pub(super) struct Id {
 
 /// A digest: the known nodes with their heartbeats.
 pub(super) fn syn(cluster: &str, nodes: &[(Id, u64)]) -> Vec<u8> {
-    let entries = nodes
-        .iter()
-        .flat_map(|(node, heartbeat)| [id(node), heartbeat.to_le_bytes().to_vec(), vec![0; 16]].concat());
-    message(0, &[(nodes.len() as u16).to_le_bytes().to_vec(), entries.collect(), text(cluster)].concat())
+    let entries = nodes.iter().flat_map(|(node, heartbeat)| {
+        [id(node), heartbeat.to_le_bytes().to_vec(), vec![0; 16]].concat()
+    });
+    message(
+        0,
+        &[
+            (nodes.len() as u16).to_le_bytes().to_vec(),
+            entries.collect(),
+            text(cluster),
+        ]
+        .concat(),
+    )
 }
 
 /// A delta: keys, values and versions of one node, and optionally the highest version.
 pub(super) fn ack(node: &Id, values: &[(&str, &str, u64)], version: Option<u64>) -> Vec<u8> {
     let mut operations = [vec![0], id(node), vec![0; 16]].concat();
     for (key, value, version) in values {
-        operations
-            .extend([vec![1], text(key), text(value), version.to_le_bytes().to_vec(), vec![0]].concat());
+        operations.extend(
+            [
+                vec![1],
+                text(key),
+                text(value),
+                version.to_le_bytes().to_vec(),
+                vec![0],
+            ]
+            .concat(),
+        );
     }
     if let Some(version) = version {
         operations.extend([vec![2], version.to_le_bytes().to_vec()].concat());
@@ -57,9 +73,19 @@ fn id(id: &Id) -> Vec<u8> {
         IpAddr::V6(ip) => [vec![6], ip.octets().to_vec()].concat(),
     };
     let port = id.address.port().to_le_bytes().to_vec();
-    [text(&id.name), id.generation.to_le_bytes().to_vec(), ip, port].concat()
+    [
+        text(&id.name),
+        id.generation.to_le_bytes().to_vec(),
+        ip,
+        port,
+    ]
+    .concat()
 }
 
 fn text(text: &str) -> Vec<u8> {
-    [(text.len() as u16).to_le_bytes().to_vec(), text.as_bytes().to_vec()].concat()
+    [
+        (text.len() as u16).to_le_bytes().to_vec(),
+        text.as_bytes().to_vec(),
+    ]
+    .concat()
 }

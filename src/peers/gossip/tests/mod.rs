@@ -1,4 +1,5 @@
-//! Gossip on a simulated clock, in a network in memory. chitchat, its codec and the envelope are the real ones.
+//! Gossip on a simulated clock, in a network in memory. chitchat, its codec and the envelope are
+//! the real ones.
 
 mod attacks;
 mod forge;
@@ -31,8 +32,15 @@ async fn five_nodes_that_know_one_address_find_each_other_within_two_seconds() {
         let begun_at = Instant::now();
         let peers = start_nodes(&network, 5);
         wait_until_all_are_live(&peers).await;
-        assert!(begun_at.elapsed() < Duration::from_secs(2), "{:?}", begun_at.elapsed());
-        assert_eq!(peers[4].directory().members["node1"].address, network::address(1));
+        assert!(
+            begun_at.elapsed() < Duration::from_secs(2),
+            "{:?}",
+            begun_at.elapsed()
+        );
+        assert_eq!(
+            peers[4].directory().members["node1"].address,
+            network::address(1)
+        );
     }
 }
 
@@ -61,18 +69,32 @@ async fn a_published_value_reaches_all_members_at_once() {
         others.all(|peer| peer.value("node4", "cfg") == Some("3".into()))
     })
     .await;
-    assert!(begun_at.elapsed() <= Duration::from_millis(60), "{:?}", begun_at.elapsed());
+    assert!(
+        begun_at.elapsed() <= Duration::from_millis(60),
+        "{:?}",
+        begun_at.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_value_of_a_new_member_arrives_before_the_member_counts_as_live() {
     let network = Network::new();
     let peers = start_nodes(&network, 2);
-    wait_until("the nodes have met", || peers[1].directory().members.contains_key("node1")).await;
+    wait_until("the nodes have met", || {
+        peers[1].directory().members.contains_key("node1")
+    })
+    .await;
     let begun_at = Instant::now();
     peers[0].publish("cfg", "1");
-    wait_until("the value has arrived", || peers[1].value("node1", "cfg") == Some("1".into())).await;
-    assert!(begun_at.elapsed() < Duration::from_millis(250), "{:?}", begun_at.elapsed());
+    wait_until("the value has arrived", || {
+        peers[1].value("node1", "cfg") == Some("1".into())
+    })
+    .await;
+    assert!(
+        begun_at.elapsed() < Duration::from_millis(250),
+        "{:?}",
+        begun_at.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,8 +107,10 @@ async fn all_members_learn_that_a_node_leaves_before_it_stops() {
         peers.remove(0).leave(Duration::from_secs(2)).await;
         network.disconnect(1);
         network.set_loss(0);
-        wait_until("all know that it has left", || peers.iter().all(|peer| peer.knows_that_left("node1")))
-            .await;
+        wait_until("all know that it has left", || {
+            peers.iter().all(|peer| peer.knows_that_left("node1"))
+        })
+        .await;
     }
 }
 
@@ -98,14 +122,18 @@ async fn all_members_learn_that_a_node_leaves_shortly_after_its_start() {
         let mut peers = start_nodes(&network, 3);
         wait_until("the new node knows the others", || {
             let directory = peers[2].directory();
-            ["node1", "node2"].iter().all(|name| directory.members.contains_key(*name))
+            ["node1", "node2"]
+                .iter()
+                .all(|name| directory.members.contains_key(*name))
         })
         .await;
         sleep(Duration::from_millis(age)).await;
         peers.remove(2).leave(Duration::from_secs(2)).await;
         network.disconnect(3);
-        wait_until("all know that it has left", || peers.iter().all(|peer| peer.knows_that_left("node3")))
-            .await;
+        wait_until("all know that it has left", || {
+            peers.iter().all(|peer| peer.knows_that_left("node3"))
+        })
+        .await;
     }
 }
 
@@ -127,9 +155,20 @@ async fn a_crashed_node_is_dead_after_five_seconds_and_stays_in_the_directory() 
     drop(peers.remove(2));
     network.disconnect(3);
     let begun_at = Instant::now();
-    wait_until("the others regard it as dead", || peers.iter().all(|peer| peer.live() == 2)).await;
-    assert!(begun_at.elapsed() < Duration::from_secs(5), "{:?}", begun_at.elapsed());
-    assert!(peers.iter().all(|peer| peer.directory().members.contains_key("node3")));
+    wait_until("the others regard it as dead", || {
+        peers.iter().all(|peer| peer.live() == 2)
+    })
+    .await;
+    assert!(
+        begun_at.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        begun_at.elapsed()
+    );
+    assert!(
+        peers
+            .iter()
+            .all(|peer| peer.directory().members.contains_key("node3"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,15 +178,28 @@ async fn separated_nodes_find_each_other_even_after_chitchat_has_removed_them() 
     wait_until_all_are_live(&peers).await;
     // Node 1 knows no address but its own.
     network.separate(&[1]);
-    wait_until("both sides are alone", || peers[0].live() == 0 && peers[1].live() == 1).await;
+    wait_until("both sides are alone", || {
+        peers[0].live() == 0 && peers[1].live() == 1
+    })
+    .await;
     peers[0].publish("cfg", "new");
     sleep(Duration::from_mins(11)).await;
-    assert!(peers[0].directory().members.is_empty(), "dead members are removed after ten minutes");
+    assert!(
+        peers[0].directory().members.is_empty(),
+        "dead members are removed after ten minutes"
+    );
     network.separate(&[]);
     let begun_at = Instant::now();
     wait_until_all_are_live(&peers).await;
-    assert!(begun_at.elapsed() < Duration::from_secs(10), "{:?}", begun_at.elapsed());
-    wait_until("the value has arrived", || peers[2].value("node1", "cfg") == Some("new".into())).await;
+    assert!(
+        begun_at.elapsed() < Duration::from_secs(10),
+        "{:?}",
+        begun_at.elapsed()
+    );
+    wait_until("the value has arrived", || {
+        peers[2].value("node1", "cfg") == Some("new".into())
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,7 +208,10 @@ async fn a_restarted_node_replaces_its_values_even_if_its_clock_was_set_back() {
     let mut peers = start_nodes(&network, 3);
     wait_until_all_are_live(&peers).await;
     peers[2].publish("cfg", "old");
-    wait_until("the value has arrived", || peers[0].value("node3", "cfg").is_some()).await;
+    wait_until("the value has arrived", || {
+        peers[0].value("node3", "cfg").is_some()
+    })
+    .await;
     let before = peers[0].directory().members["node3"].generation;
     drop(peers.pop());
     let _restarted = start_with(&network, 3, |settings, clock| {
@@ -181,12 +236,18 @@ async fn two_nodes_with_the_same_name_are_both_told() {
         *clock += 1_000;
     });
     wait_until("the younger node is told", || {
-        let expected = Report::NameTaken { address: network::address(3), younger: true };
+        let expected = Report::NameTaken {
+            address: network::address(3),
+            younger: true,
+        };
         second.has_reported(|report| *report == expected)
     })
     .await;
     wait_until("the older node is told", || {
-        let expected = Report::NameTaken { address: network::address(9), younger: false };
+        let expected = Report::NameTaken {
+            address: network::address(9),
+            younger: false,
+        };
         peers[2].has_reported(|report| *report == expected)
     })
     .await;
@@ -204,7 +265,9 @@ async fn a_node_that_restarts_at_another_address_does_not_count_as_two() {
         *clock += 1_000;
     });
     wait_until("the others have the new address", || {
-        peers.iter().all(|peer| peer.directory().members["node3"].address == network::address(9))
+        peers
+            .iter()
+            .all(|peer| peer.directory().members["node3"].address == network::address(9))
     })
     .await;
     sleep(Duration::from_mins(1)).await;
@@ -220,8 +283,12 @@ async fn the_others_learn_the_new_address_of_a_running_node() {
     peers[2].move_to(&network, 9);
     wait_until("the others have the new address and the values", || {
         let others = &peers[..2];
-        others.iter().all(|peer| peer.directory().members["node3"].address == network::address(9))
-            && others.iter().all(|peer| peer.value("node3", "cfg") == Some("1".into()))
+        others
+            .iter()
+            .all(|peer| peer.directory().members["node3"].address == network::address(9))
+            && others
+                .iter()
+                .all(|peer| peer.value("node3", "cfg") == Some("1".into()))
     })
     .await;
     sleep(Duration::from_mins(1)).await;
@@ -238,7 +305,10 @@ async fn invalid_keys_and_values_are_not_published() {
     peers[0].publish("été", "1");
     peers[0].publish("cfg", "1\n2");
     peers[0].publish("addr", "192.0.2.1:7781");
-    wait_until("the valid value has arrived", || peers[1].value("node1", "addr").is_some()).await;
+    wait_until("the valid value has arrived", || {
+        peers[1].value("node1", "addr").is_some()
+    })
+    .await;
     assert_eq!(peers[1].value("node1", "cfg"), None);
     assert!(!peers.iter().any(Peer::has_died));
 }
@@ -247,7 +317,12 @@ async fn invalid_keys_and_values_are_not_published() {
 fn datagrams_are_dropped_and_counted_when_the_queue_is_full() {
     // The supervisor does not run, so nothing takes datagrams from the queue.
     let send = Box::new(|_: &[u8], _| ());
-    let (gossip, _supervisor) = assemble(network::settings(1), send, Arc::new(|_report| ()), Box::new(|| 1));
+    let (gossip, _supervisor) = assemble(
+        network::settings(1),
+        send,
+        Arc::new(|_report| ()),
+        Box::new(|| 1),
+    );
     for _ in 0..INBOX_SIZE + 7 {
         gossip.receive(vec![0; 100], network::address(2));
     }
@@ -261,22 +336,36 @@ async fn the_values_of_the_largest_configuration_reach_the_other_nodes() {
     wait_until_all_are_live(&peers).await;
     // Digits that compress as badly as ids do.
     let digits = |seed: u64, length: usize| -> String {
-        let parts =
-            (0..).map(|part| format!("{:016x}", chinthe_wire::member_id(&format!("{seed} {part}")).0));
+        let parts = (0..).map(|part| {
+            format!(
+                "{:016x}",
+                chinthe_wire::member_id(&format!("{seed} {part}")).0
+            )
+        });
         parts.take(length / 16).collect()
     };
     let mut values = vec![("h".to_owned(), "U".repeat(chinthe_config::MAX_BACKENDS))];
     values.push(("num".into(), "-32768,".repeat(chinthe_config::MAX_CHECKS)));
-    for (prefix, count, length) in [("work", 16, 4260), ("adm", 100, 210), ("pb", 10, 512), ("rl", 63, 512)] {
-        values.extend(
-            (0..count).map(|slot| (format!("{prefix}/{slot}"), digits(slot + length as u64, length))),
-        );
+    for (prefix, count, length) in [
+        ("work", 16, 4260),
+        ("adm", 100, 210),
+        ("pb", 10, 512),
+        ("rl", 63, 512),
+    ] {
+        values.extend((0..count).map(|slot| {
+            (
+                format!("{prefix}/{slot}"),
+                digits(slot + length as u64, length),
+            )
+        }));
     }
     for (key, value) in &values {
         peers[0].publish(key, value);
     }
     wait_until("all values arrive", || {
-        values.iter().all(|(key, value)| peers[1].value("node1", key).as_ref() == Some(value))
+        values
+            .iter()
+            .all(|(key, value)| peers[1].value("node1", key).as_ref() == Some(value))
     })
     .await;
 }

@@ -66,8 +66,12 @@ impl Network {
     /// The datagrams that were sent to a node since the recording started, each with its sender.
     pub(super) fn stop_recording(&self, number: u8) -> Vec<(SocketAddr, Vec<u8>)> {
         let recorded = lock(&self.0).recorded.take().unwrap_or_default();
-        let received = recorded.into_iter().filter(|(_, to, _)| *to == address(number));
-        received.map(|(from, _, datagram)| (from, datagram)).collect()
+        let received = recorded
+            .into_iter()
+            .filter(|(_, to, _)| *to == address(number));
+        received
+            .map(|(from, _, datagram)| (from, datagram))
+            .collect()
     }
 
     pub(super) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
@@ -75,8 +79,10 @@ impl Network {
         if let Some(recorded) = &mut state.recorded {
             recorded.push((from, to, datagram.to_vec()));
         }
-        state.random =
-            state.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state.random = state
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let is_lost = (state.random >> 33) % 100 < state.loss_percent;
         if is_lost || state.separated.contains(&from) != state.separated.contains(&to) {
             return;
@@ -108,7 +114,11 @@ impl Peer {
 
     /// How many members this node regards as live.
     pub(super) fn live(&self) -> usize {
-        self.directory().members.values().filter(|entry| entry.live).count()
+        self.directory()
+            .members
+            .values()
+            .filter(|entry| entry.live)
+            .count()
     }
 
     pub(super) fn value(&self, of: &str, key: &str) -> Option<String> {
@@ -116,7 +126,10 @@ impl Peer {
     }
 
     pub(super) fn knows_that_left(&self, name: &str) -> bool {
-        self.directory().members.get(name).is_some_and(super::super::Entry::has_left)
+        self.directory()
+            .members
+            .get(name)
+            .is_some_and(super::super::Entry::has_left)
     }
 
     pub(super) fn has_reported(&self, condition: impl Fn(&Report) -> bool) -> bool {
@@ -128,7 +141,11 @@ impl Peer {
     }
 
     pub(super) fn count_reports(&self, condition: impl Fn(&Report) -> bool) -> usize {
-        lock(&self.reports).others.iter().filter(|report| condition(report)).count()
+        lock(&self.reports)
+            .others
+            .iter()
+            .filter(|report| condition(report))
+            .count()
     }
 
     pub(super) fn publish(&self, key: &str, value: &str) {
@@ -200,9 +217,16 @@ pub(super) fn start_with(
     let (gossip, supervisor) = assemble(settings, send, reporter, Box::new(move || clock));
     gossip.set_peers([address(1)]);
     gossip.publish([("rl".into(), number.to_string())]);
-    lock(&network.0).inboxes.insert(address(number), gossip.inbox.clone());
+    lock(&network.0)
+        .inboxes
+        .insert(address(number), gossip.inbox.clone());
     tokio::spawn(supervisor);
-    Peer { name, address: own, gossip, reports }
+    Peer {
+        name,
+        address: own,
+        gossip,
+        reports,
+    }
 }
 
 /// Waits for a condition, for two minutes of the test's clock.

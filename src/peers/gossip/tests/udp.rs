@@ -19,7 +19,10 @@ struct Node {
 impl Node {
     fn start(number: u8, peers: &[SocketAddr]) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let settings = Identity { address: socket.local_addr().unwrap(), ..network::settings(number) };
+        let settings = Identity {
+            address: socket.local_addr().unwrap(),
+            ..network::settings(number)
+        };
         let (sender, reports) = mpsc::channel();
         let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
         let sending = socket.try_clone().unwrap();
@@ -35,7 +38,12 @@ impl Node {
                 handle.receive(buffer[..length].to_vec(), from);
             }
         });
-        Self { gossip, reports, socket, driver: Some(driver) }
+        Self {
+            gossip,
+            reports,
+            socket,
+            driver: Some(driver),
+        }
     }
 
     fn address(&self) -> SocketAddr {
@@ -46,7 +54,11 @@ impl Node {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.reports.recv_timeout(left).expect("no directory fulfils the condition") {
+            match self
+                .reports
+                .recv_timeout(left)
+                .expect("no directory fulfils the condition")
+            {
                 Report::Directory(directory) if condition(&directory) => return,
                 _other => assert!(!left.is_zero(), "no directory fulfils the condition"),
             }
@@ -70,12 +82,20 @@ fn three_nodes_find_each_other_and_learn_that_one_leaves() {
     let third = Node::start(3, &[first.address()]);
     for node in [&first, &second, &third] {
         node.wait_for_directory(|directory| {
-            directory.members.values().filter(|entry| entry.live).count() == 2
+            directory
+                .members
+                .values()
+                .filter(|entry| entry.live)
+                .count()
+                == 2
         });
     }
     third.gossip.publish([("cfg".into(), "7".into())]);
     second.wait_for_directory(|directory| {
-        directory.members["node3"].values.get("cfg").is_some_and(|value| value == "7")
+        directory.members["node3"]
+            .values
+            .get("cfg")
+            .is_some_and(|value| value == "7")
     });
     third.gossip.leave(Duration::from_secs(30));
     for node in [&first, &second] {

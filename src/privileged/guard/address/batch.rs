@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope,
-    CacheInfo,
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
+    AddressScope, CacheInfo,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
@@ -24,8 +24,8 @@ use crate::guard::source_routing::{Entry, Path};
 use chinthe_config::Route;
 use chinthe_core::Mac;
 
-/// The number of changes per request. The kernel reports each change to all programs that watch the network, and drops
-/// reports if too many wait.
+/// The number of changes per request. The kernel reports each change to all programs that watch the
+/// network, and drops reports if too many wait.
 const MAX_CHANGES: usize = 100;
 /// The priority of routing rules: the last one before the rule for the main table.
 const RULE_PRIORITY: u32 = 32_765;
@@ -52,7 +52,10 @@ struct Change {
 impl Change {
     fn refusal(&self, error: io::Error) -> (IpAddr, io::Error) {
         match self.route {
-            Some(route) => (self.address, io::Error::other(format!("the route `{route}`: {error}"))),
+            Some(route) => (
+                self.address,
+                io::Error::other(format!("the route `{route}`: {error}")),
+            ),
             None => (self.address, error),
         }
     }
@@ -61,24 +64,32 @@ impl Change {
 impl Batch {
     /// A batch whose addresses have this lifetime.
     pub(in crate::guard) fn with_lease(lease: Duration) -> Self {
-        Self { changes: Vec::new(), lease_seconds: lease.as_secs() as u32 }
+        Self {
+            changes: Vec::new(),
+            lease_seconds: lease.as_secs() as u32,
+        }
     }
 
     pub(in crate::guard) fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// How long an IPv6 route lasts without a renewal. The kernel removes an IPv4 route with its address.
+    /// How long an IPv6 route lasts without a renewal. The kernel removes an IPv4 route with its
+    /// address.
     pub(super) fn route_lifetime(&self) -> RouteAttribute {
         RouteAttribute::Expires(self.lease_seconds + 1)
     }
 
     /// Adds an address of a VIP, or renews its lease.
     pub(in crate::guard) fn lease(&mut self, interface: u32, address: IpAddr) {
-        self.lease_with(address_message(interface, address, host_prefix(address)), address);
+        self.lease_with(
+            address_message(interface, address, host_prefix(address)),
+            address,
+        );
     }
 
-    /// Leases an address on the loopback interface, where the kernel does not choose the address for new connections.
+    /// Leases an address on the loopback interface, where the kernel does not choose the address
+    /// for new connections.
     pub(in crate::guard) fn lease_on_loopback(&mut self, address: IpAddr) {
         let mut message = address_message(LOOPBACK, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
@@ -90,49 +101,96 @@ impl Batch {
         lease.ifa_valid = self.lease_seconds;
         lease.ifa_preferred = 0;
         message.attributes.push(AddressAttribute::CacheInfo(lease));
-        message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
+        message
+            .attributes
+            .push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
         if address.is_ipv6() {
-            // No duplicate address detection by the kernel: it would delay the takeover, and the node has already made
-            // sure that the address is free.
+            // No duplicate address detection by the kernel: it would delay the takeover, and the
+            // node has already made sure that the address is free.
             message.header.flags |= AddressHeaderFlags::Nodad;
             let mut flags = AddressFlags::Nodad;
-            // On Linux 6.1 a prefix route through the loopback interface outlasts its address, and hides the next holder.
-            flags.set(AddressFlags::Noprefixroute, message.header.index == LOOPBACK);
+            // On Linux 6.1 a prefix route through the loopback interface outlasts its address, and
+            // hides the next holder.
+            flags.set(
+                AddressFlags::Noprefixroute,
+                message.header.index == LOOPBACK,
+            );
             message.attributes.push(AddressAttribute::Flags(flags));
         }
-        self.push(address, RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE, &[]);
+        self.push(
+            address,
+            RouteNetlinkMessage::NewAddress(message),
+            NLM_F_CREATE | NLM_F_REPLACE,
+            &[],
+        );
     }
 
     /// Adds a route to the subnet of a VIP, or renews it.
     pub(in crate::guard) fn connect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         let flags = if address.is_ipv4() {
-            message.attributes.push(RouteAttribute::PrefSource(address.into()));
+            message
+                .attributes
+                .push(RouteAttribute::PrefSource(address.into()));
             // Each VIP of the subnet has a route of its own.
             NLM_F_CREATE | NLM_F_APPEND
         } else {
             message.attributes.push(self.route_lifetime());
             NLM_F_CREATE | NLM_F_REPLACE
         };
-        self.push(address, RouteNetlinkMessage::NewRoute(message), flags, &[libc::EEXIST]);
+        self.push(
+            address,
+            RouteNetlinkMessage::NewRoute(message),
+            flags,
+            &[libc::EEXIST],
+        );
     }
 
-    /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route with the address `vip`.
-    pub(in crate::guard) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
+    /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route
+    /// with the address `vip`.
+    pub(in crate::guard) fn add_next_hop(
+        &mut self,
+        interface: u32,
+        vip: IpAddr,
+        hop: IpAddr,
+        mac: Mac,
+    ) {
         let mut message = neighbour_message(interface, hop, mac);
         message.header.state = NeighbourState::Reachable;
         // An interface that is gone, down or without IPv6 needs no next hop.
-        let harmless = &[libc::EEXIST, libc::EINVAL, libc::ENODEV, libc::ENETDOWN, libc::EAFNOSUPPORT];
-        self.push(hop, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE, harmless);
+        let harmless = &[
+            libc::EEXIST,
+            libc::EINVAL,
+            libc::ENODEV,
+            libc::ENETDOWN,
+            libc::EAFNOSUPPORT,
+        ];
+        self.push(
+            hop,
+            RouteNetlinkMessage::NewNeighbour(message),
+            NLM_F_CREATE | NLM_F_REPLACE,
+            harmless,
+        );
         if let Some(route) = next_hop_route(interface, vip, hop) {
-            self.push(hop, RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_APPEND, harmless);
+            self.push(
+                hop,
+                RouteNetlinkMessage::NewRoute(route),
+                NLM_F_CREATE | NLM_F_APPEND,
+                harmless,
+            );
         }
     }
 
-    /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any other.
+    /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any
+    /// other.
     pub(in crate::guard) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
         if let Some(route) = next_hop_route(interface, vip, hop) {
-            self.push(hop, RouteNetlinkMessage::DelRoute(route), 0, &[libc::ESRCH, libc::ENODEV]);
+            self.push(
+                hop,
+                RouteNetlinkMessage::DelRoute(route),
+                0,
+                &[libc::ESRCH, libc::ENODEV],
+            );
         }
     }
 
@@ -142,7 +200,8 @@ impl Batch {
         self.push(address, message, 0, &[libc::ESRCH, libc::ENODEV]);
     }
 
-    /// Adds one of the `routes` of a VIP, or renews it. It replaces no route of the host. With IPv4 it comes before an equal one.
+    /// Adds one of the `routes` of a VIP, or renews it. It replaces no route of the host. With IPv4
+    /// it comes before an equal one.
     pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
         let message = RouteNetlinkMessage::NewRoute(message);
         let harmless = &[libc::EEXIST];
@@ -156,18 +215,36 @@ impl Batch {
     }
 
     pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
-        let (message, harmless) = (RouteNetlinkMessage::DelRoute(message), &[libc::ESRCH, libc::EOPNOTSUPP]);
-        self.changes.push(Change { address: ANY_ROUTE, route: Some(route), message, flags: 0, harmless });
+        let (message, harmless) = (
+            RouteNetlinkMessage::DelRoute(message),
+            &[libc::ESRCH, libc::EOPNOTSUPP],
+        );
+        self.changes.push(Change {
+            address: ANY_ROUTE,
+            route: Some(route),
+            message,
+            flags: 0,
+            harmless,
+        });
     }
 
     /// Adds a rule, or adds or replaces a route.
     pub(in crate::guard) fn add_source_routing(&mut self, entry: Entry) {
         match entry {
-            Entry::Route { path, table, destination } => {
+            Entry::Route {
+                path,
+                table,
+                destination,
+            } => {
                 let message = RouteNetlinkMessage::NewRoute(table_route(path, table, destination));
                 // An interface that is gone or down needs no routes.
                 let harmless = &[libc::ENODEV, libc::ENETDOWN, libc::ENETUNREACH];
-                self.push(destination.0, message, NLM_F_CREATE | NLM_F_REPLACE, harmless);
+                self.push(
+                    destination.0,
+                    message,
+                    NLM_F_CREATE | NLM_F_REPLACE,
+                    harmless,
+                );
             }
             Entry::Rule { source, table } => {
                 self.add_rule(source, rule_message(source, table, RULE_PRIORITY));
@@ -178,9 +255,18 @@ impl Batch {
     /// Undoes [`add_source_routing`](Self::add_source_routing).
     pub(in crate::guard) fn remove_source_routing(&mut self, entry: Entry) {
         match entry {
-            Entry::Route { path, table, destination } => {
+            Entry::Route {
+                path,
+                table,
+                destination,
+            } => {
                 let message = RouteNetlinkMessage::DelRoute(table_route(path, table, destination));
-                self.push(destination.0, message, 0, &[libc::ESRCH, libc::ENOENT, libc::ENODEV]);
+                self.push(
+                    destination.0,
+                    message,
+                    0,
+                    &[libc::ESRCH, libc::ENOENT, libc::ENODEV],
+                );
             }
             Entry::Rule { source, table } => {
                 self.remove_rule(source, rule_message(source, table, RULE_PRIORITY));
@@ -190,11 +276,21 @@ impl Batch {
 
     /// Adds a routing rule, unless it exists. A refusal counts for `address`.
     pub(super) fn add_rule(&mut self, address: IpAddr, rule: RuleMessage) {
-        self.push(address, RouteNetlinkMessage::NewRule(rule), NLM_F_CREATE | NLM_F_EXCL, &[libc::EEXIST]);
+        self.push(
+            address,
+            RouteNetlinkMessage::NewRule(rule),
+            NLM_F_CREATE | NLM_F_EXCL,
+            &[libc::EEXIST],
+        );
     }
 
     pub(super) fn remove_rule(&mut self, address: IpAddr, rule: RuleMessage) {
-        self.push(address, RouteNetlinkMessage::DelRule(rule), 0, &[libc::ESRCH, libc::ENOENT]);
+        self.push(
+            address,
+            RouteNetlinkMessage::DelRule(rule),
+            0,
+            &[libc::ESRCH, libc::ENOENT],
+        );
     }
 
     /// Removes an address of a VIP.
@@ -203,9 +299,14 @@ impl Batch {
     }
 
     /// Removes an address that another program has added. `all` are the addresses of this machine.
-    pub(in crate::guard) fn remove_foreign(&mut self, foreign: &InterfaceAddress, all: &[InterfaceAddress]) {
-        // With the first address of a subnet, the kernel also removes the others. So they are added as single addresses
-        // before, which keeps connections and routes, and as they were afterwards.
+    pub(in crate::guard) fn remove_foreign(
+        &mut self,
+        foreign: &InterfaceAddress,
+        all: &[InterfaceAddress],
+    ) {
+        // With the first address of a subnet, the kernel also removes the others. So they are added
+        // as single addresses before, which keeps connections and routes, and as they were
+        // afterwards.
         let is_dependent = |address: &&InterfaceAddress| {
             foreign.ip.is_ipv4()
                 && address.interface == foreign.interface
@@ -217,7 +318,12 @@ impl Batch {
         let dependent: Vec<&InterfaceAddress> = all.iter().filter(is_dependent).collect();
         for address in &dependent {
             let single = address_message(address.interface, address.ip, 32);
-            self.push(address.ip, RouteNetlinkMessage::NewAddress(single), NLM_F_CREATE, &[libc::EEXIST]);
+            self.push(
+                address.ip,
+                RouteNetlinkMessage::NewAddress(single),
+                NLM_F_CREATE,
+                &[libc::EEXIST],
+            );
         }
         self.remove_with_prefix(foreign.interface, foreign.ip, foreign.prefix);
         for address in &dependent {
@@ -244,7 +350,13 @@ impl Batch {
         flags: u16,
         harmless: &'static [i32],
     ) {
-        self.changes.push(Change { address, route: None, message, flags, harmless });
+        self.changes.push(Change {
+            address,
+            route: None,
+            message,
+            flags,
+            harmless,
+        });
     }
 
     /// Sends the changes, and returns the errors by address.
@@ -254,14 +366,17 @@ impl Batch {
             match requests.send(encode(changes)).wait().await {
                 Ok(reply) => {
                     for (sequence, code) in reply.refused {
-                        let change =
-                            changes.get(sequence as usize).filter(|change| !change.harmless.contains(&code));
-                        refused
-                            .extend(change.map(|change| change.refusal(io::Error::from_raw_os_error(code))));
+                        let change = changes
+                            .get(sequence as usize)
+                            .filter(|change| !change.harmless.contains(&code));
+                        refused.extend(
+                            change.map(|change| change.refusal(io::Error::from_raw_os_error(code))),
+                        );
                     }
                 }
                 Err(error) => {
-                    let error = |change: &Change| change.refusal(io::Error::other(error.to_string()));
+                    let error =
+                        |change: &Change| change.refusal(io::Error::other(error.to_string()));
                     refused.extend(changes.iter().map(error));
                 }
             }
@@ -270,18 +385,31 @@ impl Batch {
     }
 }
 
-/// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last one.
+/// The changes as one request. The sequence number of a change is its index. The kernel
+/// acknowledges only the last one.
 fn encode(changes: &[Change]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (sequence, change) in changes.iter().enumerate() {
-        let acknowledge = if sequence + 1 == changes.len() { NLM_F_ACK } else { 0 };
-        bytes.extend(super::encode(change.message.clone(), change.flags | acknowledge, sequence));
+        let acknowledge = if sequence + 1 == changes.len() {
+            NLM_F_ACK
+        } else {
+            0
+        };
+        bytes.extend(super::encode(
+            change.message.clone(),
+            change.flags | acknowledge,
+            sequence,
+        ));
     }
     bytes
 }
 
 fn family(address: IpAddr) -> AddressFamily {
-    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
+    if address.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    }
 }
 
 /// The length of a prefix that contains only this address.
@@ -294,7 +422,10 @@ pub(super) fn address_message(interface: u32, address: IpAddr, prefix: u8) -> Ad
     message.header.family = family(address);
     message.header.prefix_len = prefix;
     message.header.index = interface;
-    message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
+    message.attributes = vec![
+        AddressAttribute::Local(address),
+        AddressAttribute::Address(address),
+    ];
     message
 }
 
@@ -319,26 +450,39 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
     message.header.destination_prefix_length = prefix;
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::Other(PROTOCOL);
-    message.header.scope = if address.is_ipv4() { RouteScope::Link } else { RouteScope::Universe };
+    message.header.scope = if address.is_ipv4() {
+        RouteScope::Link
+    } else {
+        RouteScope::Universe
+    };
     message.header.kind = RouteType::Unicast;
     let subnet = subnet(address, prefix);
-    message.attributes = vec![RouteAttribute::Destination(subnet.into()), RouteAttribute::Oif(interface)];
+    message.attributes = vec![
+        RouteAttribute::Destination(subnet.into()),
+        RouteAttribute::Oif(interface),
+    ];
     message
 }
 
 fn table_route(path: Path, table: u32, (destination, prefix): (IpAddr, u8)) -> RouteMessage {
     let mut message = route_message(0, destination, prefix);
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
-    message.attributes = vec![RouteAttribute::Table(table), RouteAttribute::Destination(destination.into())];
+    message.attributes = vec![
+        RouteAttribute::Table(table),
+        RouteAttribute::Destination(destination.into()),
+    ];
     match path {
         Path::Link(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
         Path::Gateway(interface, gateway) => {
             message.header.scope = RouteScope::Universe;
-            message
-                .attributes
-                .extend([RouteAttribute::Oif(interface), RouteAttribute::Gateway(gateway.into())]);
+            message.attributes.extend([
+                RouteAttribute::Oif(interface),
+                RouteAttribute::Gateway(gateway.into()),
+            ]);
         }
-        Path::Throw => (message.header.scope, message.header.kind) = (RouteScope::Universe, RouteType::Throw),
+        Path::Throw => {
+            (message.header.scope, message.header.kind) = (RouteScope::Universe, RouteType::Throw)
+        }
     }
     message
 }
@@ -361,7 +505,9 @@ pub(super) fn rule_message(source: IpAddr, table: u32, priority: u32) -> RuleMes
 fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessage> {
     hop.is_ipv4().then(|| {
         let mut message = route_message(interface, hop, 32);
-        message.attributes.push(RouteAttribute::PrefSource(vip.into()));
+        message
+            .attributes
+            .push(RouteAttribute::PrefSource(vip.into()));
         message
     })
 }
@@ -370,11 +516,15 @@ fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessa
 pub(in crate::guard) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
     match address {
         IpAddr::V4(address) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
+            let mask = u32::MAX
+                .checked_shl(32 - u32::from(prefix.min(32)))
+                .unwrap_or(0);
             Ipv4Addr::from_bits(address.to_bits() & mask).into()
         }
         IpAddr::V6(address) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix.min(128))).unwrap_or(0);
+            let mask = u128::MAX
+                .checked_shl(128 - u32::from(prefix.min(128)))
+                .unwrap_or(0);
             Ipv6Addr::from_bits(address.to_bits() & mask).into()
         }
     }
@@ -409,13 +559,17 @@ mod tests {
         batch.remove(7, ip("2001:db8::1"));
         let (bytes, mut at, mut flags) = (encode(&batch.changes), 0, Vec::new());
         while let Some(header) = bytes.get(at..).and_then(|rest| rest.first_chunk::<12>()) {
-            let number = |from: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| header[from + byte]));
+            let number =
+                |from: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| header[from + byte]));
             assert_eq!(number(8) as usize, flags.len(), "the sequence number");
             flags.push(u16::from_ne_bytes([header[6], header[7]]));
             at += number(0) as usize;
         }
         assert_eq!(
-            flags.iter().map(|flags| flags & NLM_F_ACK != 0).collect::<Vec<_>>(),
+            flags
+                .iter()
+                .map(|flags| flags & NLM_F_ACK != 0)
+                .collect::<Vec<_>>(),
             [false, false, true]
         );
     }

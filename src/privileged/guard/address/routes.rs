@@ -1,10 +1,12 @@
 //! The routes of `vip.routes` in the kernel.
 //!
-//! They end with the VIP even if no process is left to remove them. An IPv4 route has the VIP as its source, so the kernel removes it
-//! with the address. An IPv6 route has a lifetime, which the guard renews with the lease.
+//! They end with the VIP even if no process is left to remove them. An IPv4 route has the VIP as
+//! its source, so the kernel removes it with the address. An IPv6 route has a lifetime, which the
+//! guard renews with the lease.
 //!
-//! A draining VIP keeps its routes for its open connections. But they must not take the node's other packets, so they move to a table
-//! that only packets from the VIP use. Each route gets two rules:
+//! A draining VIP keeps its routes for its open connections. But they must not take the node's
+//! other packets, so they move to a table that only packets from the VIP use. Each route gets two
+//! rules:
 //!
 //! ```text
 //!   32763: from VIP to 10.0.0.0/8 lookup main suppress_prefixlength 8     the host's more specific routes still come first
@@ -22,14 +24,16 @@ use chinthe_config::Route;
 use chinthe_core::VipId;
 use chinthe_core::guard::GuardedVip;
 
-/// The key of a refused route in [`Refusals`](super::Refusals). No VIP has this address, so a route never costs a node its VIP.
+/// The key of a refused route in [`Refusals`](super::Refusals). No VIP has this address, so a route
+/// never costs a node its VIP.
 pub(in crate::guard) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The protocol number of these routes. It differs from that of the routes to the VIPs' subnets.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
 /// As the interface of a route that is removed, this matches each one.
 const ANY_INTERFACE: u32 = 0;
-/// The routing table for draining VIPs. Those of the [`source_routing`](crate::guard::source_routing) follow it.
+/// The routing table for draining VIPs. Those of the
+/// [`source_routing`](crate::guard::source_routing) follow it.
 const DRAINING_TABLE: u32 = 7_780_000;
 /// The priorities of a route's two rules. They come before those of the source routing.
 const RULE_PRIORITIES: [u32; 2] = [32_763, 32_764];
@@ -50,9 +54,14 @@ impl Routes {
         interface: u32,
         batch: &mut Batch,
     ) {
-        for route in self.of(vip.config.id).filter(|route| addresses.contains(&route.source)) {
+        for route in self
+            .of(vip.config.id)
+            .filter(|route| addresses.contains(&route.source))
+        {
             let mut message = message(route, interface, table(vip.is_draining));
-            message.attributes.extend(route.to.is_ipv6().then_some(batch.route_lifetime()));
+            message
+                .attributes
+                .extend(route.to.is_ipv6().then_some(batch.route_lifetime()));
             batch.add_route(*route, message);
             if vip.is_draining {
                 for rule in rules(route) {
@@ -64,17 +73,23 @@ impl Routes {
 
     /// Removes the routes that a VIP has while it drains, or those of its holder.
     pub(in crate::guard) fn remove(&self, vip: VipId, is_draining: bool, batch: &mut Batch) {
-        self.of(vip).for_each(|route| remove(route, is_draining, batch));
+        self.of(vip)
+            .for_each(|route| remove(route, is_draining, batch));
     }
 
     pub(in crate::guard) fn remove_former(&self, batch: &mut Batch) {
         for is_draining in [false, true] {
-            self.former.iter().for_each(|route| remove(route, is_draining, batch));
+            self.former
+                .iter()
+                .for_each(|route| remove(route, is_draining, batch));
         }
     }
 
     fn of(&self, vip: VipId) -> impl Iterator<Item = &Route> {
-        self.configured.iter().filter(move |(id, _)| *id == vip).map(|(_, route)| route)
+        self.configured
+            .iter()
+            .filter(move |(id, _)| *id == vip)
+            .map(|(_, route)| route)
     }
 }
 
@@ -88,18 +103,25 @@ fn remove(route: &Route, is_draining: bool, batch: &mut Batch) {
 }
 
 fn table(is_draining: bool) -> u32 {
-    if is_draining { DRAINING_TABLE } else { MAIN_TABLE }
+    if is_draining {
+        DRAINING_TABLE
+    } else {
+        MAIN_TABLE
+    }
 }
 
 fn rules(route: &Route) -> [RuleMessage; 2] {
     let rule = |table, priority| {
         let mut rule = rule_message(route.source, table, priority);
         rule.header.dst_len = route.prefix;
-        rule.attributes.extend((route.prefix > 0).then_some(RuleAttribute::Destination(route.to)));
+        rule.attributes
+            .extend((route.prefix > 0).then_some(RuleAttribute::Destination(route.to)));
         rule
     };
     let mut more_specific = rule(MAIN_TABLE, RULE_PRIORITIES[0]);
-    more_specific.attributes.push(RuleAttribute::SuppressPrefixLen(route.prefix.into()));
+    more_specific
+        .attributes
+        .push(RuleAttribute::SuppressPrefixLen(route.prefix.into()));
     [more_specific, rule(DRAINING_TABLE, RULE_PRIORITIES[1])]
 }
 
@@ -111,11 +133,20 @@ fn message(route: &Route, interface: u32, table: u32) -> RouteMessage {
         message.header.scope = RouteScope::Universe;
         // The kernel finds the interface of a gateway, unless the gateway's address is link-local.
         if !matches!(via, IpAddr::V6(via) if via.is_unicast_link_local()) {
-            message.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
+            message
+                .attributes
+                .retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
         }
         message.attributes.push(RouteAttribute::Gateway(via.into()));
     }
-    message.attributes.extend(route.metric.map(RouteAttribute::Priority));
-    message.attributes.extend(route.to.is_ipv4().then(|| RouteAttribute::PrefSource(route.source.into())));
+    message
+        .attributes
+        .extend(route.metric.map(RouteAttribute::Priority));
+    message.attributes.extend(
+        route
+            .to
+            .is_ipv4()
+            .then(|| RouteAttribute::PrefSource(route.source.into())),
+    );
     message
 }

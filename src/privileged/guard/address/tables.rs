@@ -43,7 +43,8 @@ pub(in crate::guard) struct Route {
 }
 
 impl Tables {
-    /// Reads the tables on a thread of its own: the kernel can take long while other programs lock its configuration.
+    /// Reads the tables on a thread of its own: the kernel can take long while other programs lock
+    /// its configuration.
     pub(in crate::guard) async fn read() -> io::Result<Self> {
         let (sender, tables) = oneshot::channel();
         let thread = std::thread::Builder::new().name("tables".into());
@@ -53,21 +54,31 @@ impl Tables {
 
     fn read_blocking() -> io::Result<Self> {
         let addresses = dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-        let neighbours = dump(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()))?;
+        let neighbours = dump(RouteNetlinkMessage::GetNeighbour(
+            NeighbourMessage::default(),
+        ))?;
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut request = RouteMessage::default();
             request.header.address_family = family;
             // A kernel without IPv6 answers with the routes of all other families.
             let found = dump::<RouteMessage>(RouteNetlinkMessage::GetRoute(request))?;
-            routes.extend(found.iter().filter(|found| found.header.address_family == family).map(route));
+            routes.extend(
+                found
+                    .iter()
+                    .filter(|found| found.header.address_family == family)
+                    .map(route),
+            );
         }
         let mut request = RuleMessage::default();
         request.header.family = AddressFamily::Inet;
         // A kernel without `CONFIG_IP_MULTIPLE_TABLES` has no rules.
         let rules = dump(RouteNetlinkMessage::GetRule(request)).unwrap_or_default();
         Ok(Self {
-            addresses: addresses.into_iter().filter_map(InterfaceAddress::new).collect(),
+            addresses: addresses
+                .into_iter()
+                .filter_map(InterfaceAddress::new)
+                .collect(),
             neighbours: neighbours.iter().filter_map(neighbour).collect(),
             routes,
             rules: rules.iter().filter_map(rule).collect(),
@@ -76,7 +87,12 @@ impl Tables {
 }
 
 fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> {
-    query(&netlink::open_socket(None, 0)?, request, NLM_F_DUMP, MAX_ENTRIES)
+    query(
+        &netlink::open_socket(None, 0)?,
+        request,
+        NLM_F_DUMP,
+        MAX_ENTRIES,
+    )
 }
 
 fn route(message: &RouteMessage) -> Route {
@@ -84,7 +100,11 @@ fn route(message: &RouteMessage) -> Route {
     let is_ipv4 = header.address_family == AddressFamily::Inet;
     let mut route = Route {
         table: header.table.into(),
-        destination: if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() },
+        destination: if is_ipv4 {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        },
         prefix: header.destination_prefix_length,
         metric: 0,
         paths: Vec::new(),
@@ -96,9 +116,14 @@ fn route(message: &RouteMessage) -> Route {
                 route.destination = ip(address).unwrap_or(route.destination);
             }
             RouteAttribute::Priority(metric) => route.metric = *metric,
-            RouteAttribute::Oif(interface) => route.paths.push((*interface, gateway(&message.attributes))),
+            RouteAttribute::Oif(interface) => {
+                route.paths.push((*interface, gateway(&message.attributes)))
+            }
             RouteAttribute::MultiPath(hops) => {
-                route.paths.extend(hops.iter().map(|hop| (hop.interface_index, gateway(&hop.attributes))));
+                route.paths.extend(
+                    hops.iter()
+                        .map(|hop| (hop.interface_index, gateway(&hop.attributes))),
+                );
             }
             _ => {}
         }

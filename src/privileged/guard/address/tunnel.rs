@@ -1,15 +1,17 @@
-//! The changes for the tunnel between the nodes, which has the VIPs with `announce = "route"`. It is a VXLAN (RFC 7348).
+//! The changes for the tunnel between the nodes, which has the VIPs with `announce = "route"`. It
+//! is a VXLAN (RFC 7348).
 //!
-//! A routing daemon announces the addresses of this interface. So a VIP that only has to receive packets gets no address, but a local
-//! route. FRR also gets confused by one address on two interfaces.
+//! A routing daemon announces the addresses of this interface. So a VIP that only has to receive
+//! packets gets no address, but a local route. FRR also gets confused by one address on two
+//! interfaces.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::AddressScope;
 use rtnetlink::packet_route::link::{
-    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
-    LinkMessage,
+    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags,
+    LinkInfo, LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
@@ -21,8 +23,9 @@ use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_wire::{member_id, tunnel};
 
-/// An address that the tunnel has while this node has a VIP there. Without one, the kernel's reverse path filter drops all packets.
-/// IPv4 routes have it as their source, so they end with its lease. Its prefix keeps it out of a filter for host routes.
+/// An address that the tunnel has while this node has a VIP there. Without one, the kernel's
+/// reverse path filter drops all packets. IPv4 routes have it as their source, so they end with its
+/// lease. Its prefix keeps it out of a filter for host routes.
 pub(in crate::guard) const ANCHOR: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 77, 82));
 const ANCHOR_PREFIX: u8 = 31;
 
@@ -34,7 +37,8 @@ const LOCAL_TABLE: u8 = 255;
 /// This metric tells the local route of a VIP from the one that its address brings.
 const LOCAL_METRIC: u32 = 9;
 
-/// The MAC address of a node's tunnel. It is locally administered, and follows from the node's address.
+/// The MAC address of a node's tunnel. It is locally administered, and follows from the node's
+/// address.
 pub(in crate::guard) fn tunnel_mac(node: IpAddr) -> Mac {
     let mut mac = [0x02; 6];
     mac[1..].copy_from_slice(&member_id(&node.to_string()).0.to_be_bytes()[..5]);
@@ -47,8 +51,12 @@ pub(in crate::guard) fn create(batch: &mut Batch, node: IpAddr) {
         IpAddr::V4(node) => InfoVxlan::Local(node),
         IpAddr::V6(node) => InfoVxlan::Local6(node),
     };
-    let settings =
-        vec![InfoVxlan::Id(NETWORK_ID), local, InfoVxlan::Port(tunnel::PORT), InfoVxlan::Learning(false)];
+    let settings = vec![
+        InfoVxlan::Id(NETWORK_ID),
+        local,
+        InfoVxlan::Port(tunnel::PORT),
+        InfoVxlan::Learning(false),
+    ];
     let message = link_message([
         LinkAttribute::Address(tunnel_mac(node).0.into()),
         LinkAttribute::Mtu(MTU),
@@ -57,32 +65,49 @@ pub(in crate::guard) fn create(batch: &mut Batch, node: IpAddr) {
             LinkInfo::Data(InfoData::Vxlan(settings)),
         ]),
     ]);
-    batch.push(ANY_ROUTE, RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, &[]);
+    batch.push(
+        ANY_ROUTE,
+        RouteNetlinkMessage::NewLink(message),
+        NLM_F_CREATE | NLM_F_EXCL,
+        &[],
+    );
 }
 
 /// Sets the tunnel up.
 pub(in crate::guard) fn start(batch: &mut Batch) {
     let mut settings = InetDevConf::default();
     settings.rp_filter = LOOSE_REVERSE_PATH;
-    let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])];
+    let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(
+        settings,
+    )])];
     let mut message = link_message([LinkAttribute::AfSpecUnspec(settings)]);
     (message.header.flags, message.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
     batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
 }
 
 pub(in crate::guard) fn remove(batch: &mut Batch) {
-    batch.push(ANY_ROUTE, RouteNetlinkMessage::DelLink(link_message([])), 0, &[libc::ENODEV]);
+    batch.push(
+        ANY_ROUTE,
+        RouteNetlinkMessage::DelLink(link_message([])),
+        0,
+        &[libc::ENODEV],
+    );
 }
 
 fn link_message(attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
-    message.attributes = std::iter::once(LinkAttribute::IfName(TUNNEL.into())).chain(attributes).collect();
+    message.attributes = std::iter::once(LinkAttribute::IfName(TUNNEL.into()))
+        .chain(attributes)
+        .collect();
     message
 }
 
 /// Lets the tunnel send the frames for a node, and all broadcasts, to that node.
 pub(in crate::guard) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
-    for (mac, flag) in [(tunnel_mac(peer), NLM_F_REPLACE), (Mac::default(), NLM_F_APPEND)] {
+    for (mac, flag) in [
+        (tunnel_mac(peer), NLM_F_REPLACE),
+        (Mac::default(), NLM_F_APPEND),
+    ] {
         let message = RouteNetlinkMessage::NewNeighbour(peer_message(interface, peer, mac));
         batch.push(ANY_ROUTE, message, NLM_F_CREATE | flag, &[libc::EEXIST]);
     }
@@ -117,7 +142,12 @@ pub(in crate::guard) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
     } else {
         batch.route_lifetime()
     });
-    batch.push(vip, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE, &[]);
+    batch.push(
+        vip,
+        RouteNetlinkMessage::NewRoute(message),
+        NLM_F_CREATE | NLM_F_REPLACE,
+        &[],
+    );
 }
 
 /// Undoes [`accept`].
@@ -134,6 +164,8 @@ fn local_route(interface: u32, vip: IpAddr) -> RouteMessage {
     let mut message = route_message(interface, vip, host_prefix(vip));
     (message.header.table, message.header.kind) = (LOCAL_TABLE, RouteType::Local);
     message.header.scope = RouteScope::Host;
-    message.attributes.push(RouteAttribute::Priority(LOCAL_METRIC));
+    message
+        .attributes
+        .push(RouteAttribute::Priority(LOCAL_METRIC));
     message
 }

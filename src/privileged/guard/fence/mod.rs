@@ -1,14 +1,15 @@
 //! The fence: firewall rules that block a held VIP when its node stops sending beacons.
 //!
-//! A node that holds a VIP sends multicast advertisements, the *beacons*. Each beacon that leaves the machine keeps the
-//! fence open for a little longer than `hang_timeout`. If daemon and guard both hang or die, no beacons leave, and the kernel drops all
-//! packets from and to the VIP. So the VIP is silent long before the kernel removes its addresses.
+//! A node that holds a VIP sends multicast advertisements, the *beacons*. Each beacon that leaves
+//! the machine keeps the fence open for a little longer than `hang_timeout`. If daemon and guard
+//! both hang or die, no beacons leave, and the kernel drops all packets from and to the VIP. So the
+//! VIP is silent long before the kernel removes its addresses.
 //!
-//! The rules are one `nf_tables` table, written over netlink without nft(8). They need Linux 5.16. Without them the lease
-//! of the addresses still ends the hold, a few seconds later.
+//! The rules are one `nf_tables` table, written over netlink without nft(8). They need Linux 5.16.
+//! Without them the lease of the addresses still ends the hold, a few seconds later.
 //!
-//! The guard does not wait for the kernel while it renews the fence: the kernel answers only after it has finished the changes
-//! of other programs.
+//! The guard does not wait for the kernel while it renews the fence: the kernel answers only after
+//! it has finished the changes of other programs.
 //!
 //! Each daemon in a network namespace has a table of its own: `chinthe`, `chinthe2`, and so on.
 
@@ -64,7 +65,9 @@ impl Fence {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(super) fn open(timing: Timing, name: TableName, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
-        let unreachable = requests.error().map(|error| format!("no connection to nf_tables: {error}"));
+        let unreachable = requests
+            .error()
+            .map(|error| format!("no connection to nf_tables: {error}"));
         Self {
             table: Table { name, timing },
             install_at: unreachable.is_none().then_some(now),
@@ -97,7 +100,8 @@ impl Fence {
     pub(super) fn record_change(&mut self, change: &Change, now: Time) {
         match change {
             Change::Link(link) => {
-                let is_outdated = self.interfaces.get(&link.index) != link.needs_fence.then_some(&link.name);
+                let is_outdated =
+                    self.interfaces.get(&link.index) != link.needs_fence.then_some(&link.name);
                 if is_outdated && self.is_installed() {
                     self.install_at.get_or_insert(now + SETTLE_TIME);
                 }
@@ -114,13 +118,15 @@ impl Fence {
         match self.change(|_| table).await {
             Ok(()) => (self.missing, self.install_at) = (None, None),
             Err(error) => {
-                (self.missing, self.install_at) = (Some(explain(&error)), Some(now + RETRY_INTERVAL));
+                (self.missing, self.install_at) =
+                    (Some(explain(&error)), Some(now + RETRY_INTERVAL));
             }
         }
     }
 
-    /// Replaces the fence after another program has removed it, without waiting: the kernel is still busy with that program's
-    /// changes, and holds would end meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
+    /// Replaces the fence after another program has removed it, without waiting: the kernel is
+    /// still busy with that program's changes, and holds would end meanwhile. If the kernel
+    /// refuses, [`install_at`](Self::install_at) is due.
     pub(super) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_table(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
@@ -129,44 +135,54 @@ impl Fence {
     fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
         (self.check, self.restoration) = (None, None);
         let covered = links.iter().filter(|link| link.needs_fence);
-        self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
+        self.interfaces = covered
+            .map(|link| (link.index, link.name.clone()))
+            .collect();
         let names: Vec<String> = self.interfaces.values().cloned().collect();
         self.table.install(vips, &names)
     }
 
-    /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the kernel.
+    /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the
+    /// kernel.
     pub(super) fn remove_around(&mut self, vips: &[usize]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
-        self.requests.send(self.table.release(&numbers(vips)).encode());
+        self.requests
+            .send(self.table.release(&numbers(vips)).encode());
     }
 
-    /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for the kernel.
+    /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for
+    /// the kernel.
     pub(super) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
         if now.since(self.renewed_at) >= table::HELD_RENEWAL {
             self.renewed_at = now;
-            self.requests.send(self.table.renew(&numbers(&vips)).encode());
+            self.requests
+                .send(self.table.renew(&numbers(&vips)).encode());
         }
         self.check = Some((vips, self.requests.send(self.table.dump_open())));
     }
 
-    /// The result of the last check, if the kernel has answered: for which VIPs the fence is open, and for which it is
-    /// closed.
+    /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
+    /// and for which it is closed.
     pub(super) fn finished_check(&mut self) -> Vec<(usize, bool)> {
         let Some((vips, reply)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
             return Vec::new();
         };
-        let Some(reply) = reply.take() else { return Vec::new() };
+        let Some(reply) = reply.take() else {
+            return Vec::new();
+        };
         let vips = std::mem::take(vips);
         self.check = None;
         match reply {
             Ok(open) => {
                 let open: BTreeSet<u32> = table::open_vips(&open).collect();
-                vips.into_iter().map(|vip| (vip, open.contains(&(vip as u32)))).collect()
+                vips.into_iter()
+                    .map(|vip| (vip, open.contains(&(vip as u32))))
+                    .collect()
             }
             Err(error) => {
                 self.is_gone = error.raw_os_error() == Some(libc::ENOENT);
@@ -194,8 +210,9 @@ impl Fence {
         self.requests.port()
     }
 
-    /// Whether another program has removed or changed the fence, and the guard should install it again. If that happens too
-    /// often, the guard waits with that. `is_reported`: the kernel has reported such a change.
+    /// Whether another program has removed or changed the fence, and the guard should install it
+    /// again. If that happens too often, the guard waits with that. `is_reported`: the kernel has
+    /// reported such a change.
     pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
         if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
             self.restoration = None;
@@ -217,9 +234,15 @@ impl Fence {
         false
     }
 
-    /// Makes a change of the table, and waits for the kernel. Fails if another program has removed the table.
+    /// Makes a change of the table, and waits for the kernel. Fails if another program has removed
+    /// the table.
     pub(super) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
-        self.requests.send(change(&self.table).encode()).wait().await?.accepted().map(drop)
+        self.requests
+            .send(change(&self.table).encode())
+            .wait()
+            .await?
+            .accepted()
+            .map(drop)
     }
 }
 

@@ -9,8 +9,9 @@
 //!   open           those of the `held` that are not blocked. Beacons renew them.
 //! ```
 //!
-//! A VIP can have a second element in `open`, its *extension*, which only the guard writes. The fence is open while either one lasts. So
-//! the guard never replaces the time of a beacon by a shorter one.
+//! A VIP can have a second element in `open`, its *extension*, which only the guard writes. The
+//! fence is open while either one lasts. So the guard never replaces the time of a beacon by a
+//! shorter one.
 //!
 //! The rules drop
 //!
@@ -20,8 +21,9 @@
 //!   incoming   packets to a held VIP, unless it is in `open`
 //! ```
 //!
-//! VIPs that this node does not hold pass, because it may forward packets to the holder. Packets of an open VIP pass on
-//! all interfaces: they can come through a router, a port of a bridge, or the parent of a VLAN.
+//! VIPs that this node does not hold pass, because it may forward packets to the holder. Packets of
+//! an open VIP pass on all interfaces: they can come through a router, a port of a bridge, or the
+//! parent of a VLAN.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -41,14 +43,16 @@ use chinthe_wire::seal::MAX_DATAGRAM;
 /// The fence sees all packets of the interfaces.
 pub(super) const FAMILY: Family = Family::Netdev;
 
-/// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which is 256.
+/// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which
+/// is 256.
 const MAX_INTERFACES: usize = 250;
 
 /// The bit that makes the number of a VIP the number of its extension.
 const EXTENSION: u32 = 1 << 31;
 
-/// The shortest time between two renewals of the set `held`. Its elements last longer by this time, so they still outlast the addresses.
-/// A renewal is expensive with many VIPs, because the kernel allocates a notification for each changed element.
+/// The shortest time between two renewals of the set `held`. Its elements last longer by this time,
+/// so they still outlast the addresses. A renewal is expensive with many VIPs, because the kernel
+/// allocates a notification for each changed element.
 pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
@@ -90,31 +94,58 @@ impl Table {
         }
         batch.keep_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
         batch.keep_set("open", NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_MARK, 4), None);
-        batch.add_chain("beacons", "each heartbeat of the daemon keeps its held VIPs open");
-        batch.add_chain("outgoing", "heartbeats, packets from a VIP, and ARP or ND packets that claim one");
+        batch.add_chain(
+            "beacons",
+            "each heartbeat of the daemon keeps its held VIPs open",
+        );
+        batch.add_chain(
+            "outgoing",
+            "heartbeats, packets from a VIP, and ARP or ND packets that claim one",
+        );
         batch.add_chain("incoming", "packets to a VIP");
         for (number, vip) in (0..).zip(vips) {
             for open in [number, number | EXTENSION] {
-                batch.add_rule("beacons", &renew_open(number, open, vip.interface, self.timing.fence()));
+                batch.add_rule(
+                    "beacons",
+                    &renew_open(number, open, vip.interface, self.timing.fence()),
+                );
             }
             add_chains(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
                 self.add_open(&mut batch, &[(number, open_for)]);
             }
         }
-        batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
-        batch.change_elements(Operation::AddElements, "vips6", &jumps(vips, IpAddr::is_ipv6, "vip"));
+        batch.change_elements(
+            Operation::AddElements,
+            "vips4",
+            &jumps(vips, IpAddr::is_ipv4, "vip"),
+        );
+        batch.change_elements(
+            Operation::AddElements,
+            "vips6",
+            &jumps(vips, IpAddr::is_ipv6, "vip"),
+        );
         batch.add_rule("outgoing", &beacon().jump("beacons"));
         for version in Version::ALL {
             let source = version.source(version.netdev_packet());
             batch.add_rule("outgoing", &source.verdict_of(&version.named("vips")));
         }
-        // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861 section 4.4.
+        // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861
+        // section 4.4.
         let claims = [
-            (arp().load(Header::Network, 14, 4, 0), 4, jumps(vips, IpAddr::is_ipv4, "claim")),
-            (advertisement().load(Header::Transport, 8, 16, 0), 16, jumps(vips, IpAddr::is_ipv6, "claim")),
+            (
+                arp().load(Header::Network, 14, 4, 0),
+                4,
+                jumps(vips, IpAddr::is_ipv4, "claim"),
+            ),
+            (
+                advertisement().load(Header::Transport, 8, 16, 0),
+                16,
+                jumps(vips, IpAddr::is_ipv6, "claim"),
+            ),
         ];
-        for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty()) {
+        for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty())
+        {
             let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
             batch.add_rule("outgoing", &address.verdict_in(map));
         }
@@ -124,8 +155,20 @@ impl Table {
             batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
         }
         for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
-            add_hook(&mut batch, &format!("egress{number}"), EGRESS, interfaces, "outgoing");
-            add_hook(&mut batch, &format!("ingress{number}"), INGRESS, interfaces, "incoming");
+            add_hook(
+                &mut batch,
+                &format!("egress{number}"),
+                EGRESS,
+                interfaces,
+                "outgoing",
+            );
+            add_hook(
+                &mut batch,
+                &format!("ingress{number}"),
+                INGRESS,
+                interfaces,
+                "incoming",
+            );
         }
         batch
     }
@@ -148,21 +191,38 @@ impl Table {
     /// Keeps the fence open for VIPs, for at least each one's time.
     pub(in crate::guard) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        remove_from(&mut batch, "open", &vips.iter().map(|(vip, _)| vip | EXTENSION).collect::<Vec<_>>());
+        remove_from(
+            &mut batch,
+            "open",
+            &vips
+                .iter()
+                .map(|(vip, _)| vip | EXTENSION)
+                .collect::<Vec<_>>(),
+        );
         let lasting = vips.iter().filter(|(_, time)| !time.is_zero());
-        let extensions: Vec<_> = lasting.map(|(vip, time)| timed(vip | EXTENSION, *time)).collect();
+        let extensions: Vec<_> = lasting
+            .map(|(vip, time)| timed(vip | EXTENSION, *time))
+            .collect();
         batch.change_elements(Operation::AddElements, "open", &extensions);
         batch
     }
 
     fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
-        let held = vips.iter().map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
+        let held = vips
+            .iter()
+            .map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
         batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
-        // A beacon changes only the expiry. A listing in which it is later than the element's timeout could not be loaded again.
-        let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| {
-            timed(*vip, self.timing.fence().max(*time))
-                .duration(NFTA_SET_ELEM_EXPIRATION, *time.max(&Duration::from_millis(1)))
-        });
+        // A beacon changes only the expiry. A listing in which it is later than the element's
+        // timeout could not be loaded again.
+        let open = vips
+            .iter()
+            .filter(|(_, time)| !time.is_zero())
+            .map(|(vip, time)| {
+                timed(*vip, self.timing.fence().max(*time)).duration(
+                    NFTA_SET_ELEM_EXPIRATION,
+                    *time.max(&Duration::from_millis(1)),
+                )
+            });
         batch.change_elements(Operation::AddElements, "open", &open.collect::<Vec<_>>());
     }
 
@@ -177,14 +237,21 @@ impl Table {
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "held", vips);
-        self.add_open(&mut batch, &vips.iter().map(|vip| (*vip, Duration::ZERO)).collect::<Vec<_>>());
+        self.add_open(
+            &mut batch,
+            &vips
+                .iter()
+                .map(|vip| (*vip, Duration::ZERO))
+                .collect::<Vec<_>>(),
+        );
         batch
     }
 
     /// Removes the fence around VIPs that this node does not hold any more.
     pub(super) fn release(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change, and miss it in `open` after it.
+        // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change,
+        // and miss it in `open` after it.
         remove_from(&mut batch, "held", vips);
         batch
     }
@@ -195,15 +262,21 @@ impl Table {
     }
 }
 
-/// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that claim it.
+/// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that
+/// claim it.
 fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
     let if_held = |rule: Rule| rule.load_key(number).in_set("held");
     batch.add_chain(&packets, "drop if held, but not open");
-    let if_closed = if_held(Rule::new()).not_in_set("open").load_key(number | EXTENSION).not_in_set("open");
+    let if_closed = if_held(Rule::new())
+        .not_in_set("open")
+        .load_key(number | EXTENSION)
+        .not_in_set("open");
     batch.add_rule(
         &packets,
-        &if_closed.drop().because("the mark expressions are constants: the VIP's number"),
+        &if_closed
+            .drop()
+            .because("the mark expressions are constants: the VIP's number"),
     );
     batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
     batch.add_rule(&claims, &Rule::new().jump(&packets));
@@ -224,18 +297,28 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
         .iter()
         .enumerate()
         .flat_map(|(number, vip)| vip.addresses.iter().map(move |address| (number, address)));
-    let jump = |(number, address): (usize, &IpAddr)| jump_for(&octets(*address), &format!("{chain}{number}"));
-    addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
+    let jump = |(number, address): (usize, &IpAddr)| {
+        jump_for(&octets(*address), &format!("{chain}{number}"))
+    };
+    addresses
+        .filter(|(_, address)| is_version(address))
+        .map(jump)
+        .collect()
 }
 
 fn with_extensions(vips: &[u32]) -> Vec<u32> {
-    vips.iter().flat_map(|vip| [*vip, vip | EXTENSION]).collect()
+    vips.iter()
+        .flat_map(|vip| [*vip, vip | EXTENSION])
+        .collect()
 }
 
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // The kernel refuses to remove an element that does not exist, so this adds it before.
-    let added: Vec<Attributes> = vips.iter().map(|vip| timed(*vip, Duration::from_secs(1))).collect();
+    let added: Vec<Attributes> = vips
+        .iter()
+        .map(|vip| timed(*vip, Duration::from_secs(1)))
+        .collect();
     batch.change_elements(Operation::AddElements, set, &added);
     let keys: Vec<Attributes> = vips.iter().map(|vip| element(&key(*vip))).collect();
     batch.change_elements(Operation::RemoveElements, set, &keys);
@@ -243,7 +326,9 @@ fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
 fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
-    let hook = batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &devices(interfaces));
+    let hook = batch
+        .hook(hook, 0)
+        .nested(NFTA_HOOK_DEVS, &devices(interfaces));
     batch.add_base_chain(chain, "filter", &hook, "all interfaces");
     batch.add_rule(chain, &Rule::new().jump(target));
 }
@@ -254,14 +339,19 @@ pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
-/// The last datagram of a beacon. One with many VIPs has many datagrams, and each would pass the rules of all VIPs.
+/// The last datagram of a beacon. One with many VIPs has many datagrams, and each would pass the
+/// rules of all VIPs.
 fn beacon() -> Rule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
     let ports = [beacon::PORT.to_be_bytes(), beacon::PORT.to_be_bytes()].concat();
     Version::IPV4
         .netdev_packet()
         .protocol_is(UDP)
-        .bytes_are(Header::Network, Version::IPV4.destination_offset, &beacon::GROUP.octets())
+        .bytes_are(
+            Header::Network,
+            Version::IPV4.destination_offset,
+            &beacon::GROUP.octets(),
+        )
         .bytes_are(Header::Transport, 0, &ports)
         .bytes_are_not(Header::Transport, 4, &full_length.to_be_bytes())
 }
@@ -271,11 +361,14 @@ fn arp() -> Rule {
 }
 
 fn advertisement() -> Rule {
-    let icmp = Version::IPV6.netdev_packet().protocol_is(Version::IPV6.icmp);
+    let icmp = Version::IPV6
+        .netdev_packet()
+        .protocol_is(Version::IPV6.icmp);
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
-/// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element `open`. A closed VIP stays closed.
+/// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element
+/// `open`. A closed VIP stays closed.
 fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Rule {
     // Most VIPs have no extension, so this order ends half of the rules at their first test.
     Rule::new()
@@ -295,5 +388,8 @@ fn key(vip: u32) -> [u8; 4] {
 /// An element that expires.
 fn timed(vip: u32, lifetime: Duration) -> Attributes {
     // With zero, the kernel would keep the element forever.
-    element(&key(vip)).duration(NFTA_SET_ELEM_TIMEOUT, lifetime.max(Duration::from_millis(1)))
+    element(&key(vip)).duration(
+        NFTA_SET_ELEM_TIMEOUT,
+        lifetime.max(Duration::from_millis(1)),
+    )
 }

@@ -1,4 +1,5 @@
-//! Carries out the orders to count and reset connections. A thread of its own does that, because many connections take long.
+//! Carries out the orders to count and reset connections. A thread of its own does that, because
+//! many connections take long.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,21 +36,30 @@ impl Connections {
             let (ordered, daemon_user) = (std::mem::take(&mut self.ordered), self.daemon_user);
             let orders = vips.iter().filter_map(|vip| {
                 // On a node without the addresses, all clients of the VIP look stranded.
-                let reset = ordered
-                    .get(&vip.config.id)
-                    .map(|reset| if vip.has_hold() || vip.is_draining { *reset } else { Reset::Nothing });
+                let reset = ordered.get(&vip.config.id).map(|reset| {
+                    if vip.has_hold() || vip.is_draining {
+                        *reset
+                    } else {
+                        Reset::Nothing
+                    }
+                });
                 Some((vip.config.id, vip.config.addresses.clone(), reset?))
             });
             let orders: Vec<_> = orders.collect();
-            self.running = Some(tokio::task::spawn_blocking(move || carry_out(&orders, daemon_user)));
+            self.running = Some(tokio::task::spawn_blocking(move || {
+                carry_out(&orders, daemon_user)
+            }));
         }
     }
 
     /// Waits for the thread, and reports its counts. Waits forever if it doesn't run.
     pub(super) async fn await_result(&mut self, reporter: &Reporter) {
-        let Some(running) = &mut self.running else { return std::future::pending().await };
-        let (counts, result) =
-            running.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let Some(running) = &mut self.running else {
+            return std::future::pending().await;
+        };
+        let (counts, result) = running
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         self.running = None;
         for (vip, count) in counts {
             reporter.add(&Report::Vip(vip, VipReport::Connections(count)));
@@ -57,25 +67,44 @@ impl Connections {
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)
         {
-            reporter.trouble(format!("can't count or reset the connections of other programs: {error}"));
+            reporter.trouble(format!(
+                "can't count or reset the connections of other programs: {error}"
+            ));
         }
     }
 }
 
 /// Resets all connections of some VIPs after the daemon has ended, and waits for that.
 pub(super) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
-    let orders =
-        chosen.iter().map(|vip| &vips[*vip].config).map(|vip| (vip.id, vip.addresses.clone(), Reset::All));
+    let orders = chosen
+        .iter()
+        .map(|vip| &vips[*vip].config)
+        .map(|vip| (vip.id, vip.addresses.clone(), Reset::All));
     // No process is left to read a report.
     drop(carry_out(&orders.collect::<Vec<_>>(), None));
 }
 
 fn carry_out(orders: &[(VipId, Vec<IpAddr>, Reset)], daemon_user: Option<u32>) -> Counts {
-    let sockets = Sockets::read(&orders.iter().flat_map(|(_, addresses, _)| addresses).copied().collect());
-    let count = |addresses| sockets.as_ref().map_or(0, |sockets| sockets.count(addresses, daemon_user));
-    let counts = orders.iter().map(|(vip, addresses, _)| (*vip, count(addresses))).collect();
+    let sockets = Sockets::read(
+        &orders
+            .iter()
+            .flat_map(|(_, addresses, _)| addresses)
+            .copied()
+            .collect(),
+    );
+    let count = |addresses| {
+        sockets
+            .as_ref()
+            .map_or(0, |sockets| sockets.count(addresses, daemon_user))
+    };
+    let counts = orders
+        .iter()
+        .map(|(vip, addresses, _)| (*vip, count(addresses)))
+        .collect();
     let reset = |sockets: Sockets| {
-        orders.iter().try_for_each(|(_, addresses, reset)| sockets.reset(addresses, *reset, daemon_user))
+        orders
+            .iter()
+            .try_for_each(|(_, addresses, reset)| sockets.reset(addresses, *reset, daemon_user))
     };
     (counts, sockets.and_then(reset))
 }

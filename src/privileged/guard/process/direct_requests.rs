@@ -1,7 +1,8 @@
 //! The ARP requests and neighbour solicitations from a VIP that follow its announcements.
 //!
-//! Some routers and firewalls ignore gratuitous ARP. But each machine stores the sender of a request for its own address
-//! (RFC 826, RFC 4861 section 7.2.3). So the holder asks the gateways and the machines that it knows, with the VIP as the sender.
+//! Some routers and firewalls ignore gratuitous ARP. But each machine stores the sender of a
+//! request for its own address (RFC 826, RFC 4861 section 7.2.3). So the holder asks the gateways
+//! and the machines that it knows, with the VIP as the sender.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,9 +14,11 @@ use super::routing::Routing;
 use crate::guard::clock::now;
 use chinthe_core::{Mac, Time};
 
-/// How many gateways of each IP version get a request with every announcement. Further ones count as other machines.
+/// How many gateways of each IP version get a request with every announcement. Further ones count
+/// as other machines.
 const MAX_GATEWAYS: usize = 4;
-/// How many requests the other machines get in one [`PERIOD`]. The next announcements continue with those that got none.
+/// How many requests the other machines get in one [`PERIOD`]. The next announcements continue with
+/// those that got none.
 const MAX_REQUESTS: usize = 256;
 const PERIOD: Duration = Duration::from_millis(50);
 
@@ -41,13 +44,18 @@ impl DirectRequests {
         routing: &Routing,
         reachability: &ReachabilityWatch,
     ) {
-        let Some(open) = &interfaces.all[at].open else { return };
-        let in_kernel =
-            routing.neighbours(open.link.index).map(|neighbour| (neighbour.address, neighbour.mac));
+        let Some(open) = &interfaces.all[at].open else {
+            return;
+        };
+        let in_kernel = routing
+            .neighbours(open.link.index)
+            .map(|neighbour| (neighbour.address, neighbour.mac));
         // What the guard has received itself is more recent.
-        let mut known: BTreeMap<IpAddr, Option<Mac>> = in_kernel.chain(reachability.machines(at)).collect();
-        let gateways =
-            routing.gateways(open.link.index).map(|gateway| (gateway, known.remove(&gateway).flatten()));
+        let mut known: BTreeMap<IpAddr, Option<Mac>> =
+            in_kernel.chain(reachability.machines(at)).collect();
+        let gateways = routing
+            .gateways(open.link.index)
+            .map(|gateway| (gateway, known.remove(&gateway).flatten()));
         let mut gateways: Vec<Target> = gateways.collect();
         // The cluster's nodes follow gratuitous ARP.
         known.retain(|_, mac| mac.is_some_and(|mac| !reachability.is_node(mac)));
@@ -76,13 +84,17 @@ impl DirectRequests {
             for gateway in gateways.by_ref().take(MAX_GATEWAYS) {
                 requests.extend(vips.iter().map(|vip| (*vip, *gateway)));
             }
-            let others: Vec<&Target> =
-                gateways.chain(others.iter().filter(|(address, _)| is_version(address))).collect();
+            let others: Vec<&Target> = gateways
+                .chain(others.iter().filter(|(address, _)| is_version(address)))
+                .collect();
             let pairs = vips.len() * others.len();
             // Half of the limit is left for the other version and for other interfaces.
-            let count = pairs.min(MAX_REQUESTS / 2).min(MAX_REQUESTS - self.sent_in_period);
+            let count = pairs
+                .min(MAX_REQUESTS / 2)
+                .min(MAX_REQUESTS - self.sent_in_period);
             let chosen = (0..count).map(|step| self.sent.wrapping_add(step) % pairs);
-            requests.extend(chosen.map(|pair| (vips[pair % vips.len()], *others[pair / vips.len()])));
+            requests
+                .extend(chosen.map(|pair| (vips[pair % vips.len()], *others[pair / vips.len()])));
             self.sent_in_period += count;
             if count < pairs {
                 self.sent = self.sent.wrapping_add(count);
@@ -100,15 +112,38 @@ mod tests {
 
     #[test]
     fn gateways_get_every_request_and_other_machines_take_turns() {
-        let vips: Vec<IpAddr> = (1..=20).map(|host| IpAddr::from([192, 0, 2, host])).collect();
-        let others: Vec<Target> = (101..=130).map(|host| (IpAddr::from([192, 0, 2, host]), None)).collect();
-        let gateways =
-            [(IpAddr::from([192, 0, 2, 254]), None), ("fe80::1".parse().expect("an address"), None)];
+        let vips: Vec<IpAddr> = (1..=20)
+            .map(|host| IpAddr::from([192, 0, 2, host]))
+            .collect();
+        let others: Vec<Target> = (101..=130)
+            .map(|host| (IpAddr::from([192, 0, 2, host]), None))
+            .collect();
+        let gateways = [
+            (IpAddr::from([192, 0, 2, 254]), None),
+            ("fe80::1".parse().expect("an address"), None),
+        ];
         let (mut requests, mut all) = (DirectRequests::default(), BTreeSet::new());
-        for (after_ms, to_others) in [(0, 128), (10, 128), (20, 0), (100, 128), (1000, 128), (5000, 128)] {
-            let chosen =
-                requests.choose(&vips, &gateways, &others, Time::ZERO + Duration::from_millis(after_ms));
-            assert_eq!(chosen.iter().filter(|(_, target)| *target == gateways[0]).count(), vips.len());
+        for (after_ms, to_others) in [
+            (0, 128),
+            (10, 128),
+            (20, 0),
+            (100, 128),
+            (1000, 128),
+            (5000, 128),
+        ] {
+            let chosen = requests.choose(
+                &vips,
+                &gateways,
+                &others,
+                Time::ZERO + Duration::from_millis(after_ms),
+            );
+            assert_eq!(
+                chosen
+                    .iter()
+                    .filter(|(_, target)| *target == gateways[0])
+                    .count(),
+                vips.len()
+            );
             assert_eq!(chosen.len(), vips.len() + to_others, "after {after_ms} ms");
             all.extend(chosen);
         }

@@ -1,6 +1,7 @@
 //! The guard's firewall tables: the [`fence`](crate::guard::fence), and the rules of the [`ring`].
 //!
-//! The guard undoes what other programs do to them: a reload of the host's firewall removes them, or loads a saved copy.
+//! The guard undoes what other programs do to them: a reload of the host's firewall removes them,
+//! or loads a saved copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,8 @@ use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_ch
 use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
 use chinthe_wire::beacon;
 
-/// How often the guard tries to install the fence before it waits: an interface can disappear meanwhile.
+/// How often the guard tries to install the fence before it waits: an interface can disappear
+/// meanwhile.
 const INSTALL_ATTEMPTS: usize = 3;
 
 /// The tables of this daemon. They are missing if the kernel has no `nf_tables`.
@@ -39,7 +41,11 @@ pub(super) struct Firewall {
 
 impl Firewall {
     /// Opens the connections to the kernel. Nothing is changed yet.
-    pub(super) fn open(config: &GuardConfig, spare_owner: Option<Arc<OwnedFd>>, reporter: Reporter) -> Self {
+    pub(super) fn open(
+        config: &GuardConfig,
+        spare_owner: Option<Arc<OwnedFd>>,
+        reporter: Reporter,
+    ) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
@@ -52,7 +58,8 @@ impl Firewall {
         }
     }
 
-    /// Installs the whole fence: around the VIPs that this node holds, and open until the holds end.
+    /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
+    /// end.
     pub(super) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         for _ in 0..INSTALL_ATTEMPTS {
             if self.fence.is_given_up() {
@@ -60,10 +67,16 @@ impl Firewall {
             }
             let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
                 Ok(links) => links,
-                Err(error) => return self.reporter.trouble(format!("can't list the interfaces: {error}")),
+                Err(error) => {
+                    return self
+                        .reporter
+                        .trouble(format!("can't list the interfaces: {error}"));
+                }
             };
             let fenced = fenced_vips(vips, interfaces);
-            self.reporter.wait_for(self.fence.install(&fenced, &links, now())).await;
+            self.reporter
+                .wait_for(self.fence.install(&fenced, &links, now()))
+                .await;
             if self.fence.is_installed() {
                 self.reporter.add(&Report::FenceInstalled);
                 break;
@@ -72,8 +85,17 @@ impl Firewall {
         self.report_fence();
     }
 
-    pub(super) async fn open_fence(&mut self, new: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
-        if self.change_fence(|table| table.open(&opening_times(new, vips))).await.is_err() {
+    pub(super) async fn open_fence(
+        &mut self,
+        new: &[usize],
+        vips: &[GuardedVip],
+        interfaces: &Interfaces,
+    ) {
+        if self
+            .change_fence(|table| table.open(&opening_times(new, vips)))
+            .await
+            .is_err()
+        {
             // Another program has removed the table, and the guard has not read that message yet.
             self.install_fence(vips, interfaces).await;
         }
@@ -85,13 +107,18 @@ impl Firewall {
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        if self.change_fence(|table| table.extend(&opening_times(held, vips))).await.is_err() {
+        if self
+            .change_fence(|table| table.extend(&opening_times(held, vips)))
+            .await
+            .is_err()
+        {
             self.install_fence(vips, interfaces).await;
         }
     }
 
     pub(super) async fn close_fence(&self, vips: &[usize]) {
-        // This fails only if another program has removed the table. The next one is closed for these VIPs.
+        // This fails only if another program has removed the table. The next one is closed for
+        // these VIPs.
         let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
     }
 
@@ -104,7 +131,8 @@ impl Firewall {
         }
     }
 
-    /// Removes the fence for good: because the guard ends, or because no beacons leave the interface `blocked`.
+    /// Removes the fence for good: because the guard ends, or because no beacons leave the
+    /// interface `blocked`.
     pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
         let (group, port) = (beacon::GROUP, beacon::PORT);
         let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
@@ -118,15 +146,25 @@ impl Firewall {
 
     /// Reports the state of the fence, if it has changed.
     fn report_fence(&mut self) {
-        let report = Report::Fence { missing: self.fence.missing().map(str::to_owned) };
+        let report = Report::Fence {
+            missing: self.fence.missing().map(str::to_owned),
+        };
         if self.last_fence_report.as_ref() != Some(&report) {
             self.reporter.add(self.last_fence_report.insert(report));
         }
     }
 
-    /// Keeps all rules in force, and starts to check whether the fence is open for those of `leased` that are held. Does not wait.
+    /// Keeps all rules in force, and starts to check whether the fence is open for those of
+    /// `leased` that are held. Does not wait.
     pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
-        self.fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect(), now());
+        self.fence.renew_around(
+            leased
+                .iter()
+                .copied()
+                .filter(|vip| vips[*vip].has_hold())
+                .collect(),
+            now(),
+        );
         if self.move_rules.is_supported() {
             self.move_rules.renew(moves(vips, interfaces));
         }
@@ -134,7 +172,11 @@ impl Firewall {
 
     pub(super) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
         if self.move_rules.is_supported() {
-            match self.reporter.wait_for(self.move_rules.replace(moves(guard.vips(), interfaces))).await {
+            match self
+                .reporter
+                .wait_for(self.move_rules.replace(moves(guard.vips(), interfaces)))
+                .await
+            {
                 Ok(()) => return,
                 Err(error) => self.report_refused_move_rules(&error),
             }
@@ -145,7 +187,10 @@ impl Firewall {
     /// Finds out whether the kernel accepts the rules for draining VIPs.
     pub(super) async fn try_move_rules(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         if self.move_rules.is_supported()
-            && let Err(error) = self.reporter.wait_for(self.move_rules.try_out(moves(vips, interfaces))).await
+            && let Err(error) = self
+                .reporter
+                .wait_for(self.move_rules.try_out(moves(vips, interfaces)))
+                .await
         {
             self.report_refused_move_rules(&error);
         }
@@ -162,32 +207,46 @@ impl Firewall {
         self.remove_unused_forwarding();
     }
 
-    /// Removes the forwarder's rules if no service needs them. They are those of a killed process or a saved copy, and would take the
-    /// clients of a service.
+    /// Removes the forwarder's rules if no service needs them. They are those of a killed process
+    /// or a saved copy, and would take the clients of a service.
     fn remove_unused_forwarding(&self) {
         if self.is_forwarding_unused {
             self.move_rules.remove_forwarding();
         }
     }
 
-    /// Waits until the kernel reports a change of its firewall rules; forever if it has no `nf_tables`.
+    /// Waits until the kernel reports a change of its firewall rules; forever if it has no
+    /// `nf_tables`.
     pub(super) async fn rules_change(&self) {
         match &self.changes {
-            Some(changes) => drop(changes.readable().await.map(|mut ready| ready.clear_ready())),
+            Some(changes) => drop(
+                changes
+                    .readable()
+                    .await
+                    .map(|mut ready| ready.clear_ready()),
+            ),
             None => std::future::pending().await,
         }
     }
 
-    /// Installs the tables again that another program has changed, or that the kernel has refused. `rules_changed`: the kernel has
-    /// reported changes of its firewall rules, which are read now.
+    /// Installs the tables again that another program has changed, or that the kernel has refused.
+    /// `rules_changed`: the kernel has reported changes of its firewall rules, which are read now.
     ///
-    /// After such a change the guard does not wait for the kernel: it is still busy with that program, and holds would end meanwhile.
-    pub(super) async fn maintain(&mut self, rules_changed: bool, guard: &mut Guard, interfaces: &Interfaces) {
+    /// After such a change the guard does not wait for the kernel: it is still busy with that
+    /// program, and holds would end meanwhile.
+    pub(super) async fn maintain(
+        &mut self,
+        rules_changed: bool,
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
         let own_ports = [self.fence.port(), self.move_rules.port()];
         let changed = match &self.changes {
-            Some(socket) if rules_changed => {
-                read_changes(socket.get_ref(), std::slice::from_ref(&self.table), &own_ports)
-            }
+            Some(socket) if rules_changed => read_changes(
+                socket.get_ref(),
+                std::slice::from_ref(&self.table),
+                &own_ports,
+            ),
             _ => BTreeSet::new(),
         };
         if changed.contains(&Family::Inet) {
@@ -213,23 +272,28 @@ impl Firewall {
             guard.handle(Event::FenceChecked(vip, is_open), now());
         }
         let was_removed = fence.was_removed(changed.contains(&Family::Netdev), now());
-        let is_due = fence.install_at().is_some_and(|install_at| now() >= install_at);
+        let is_due = fence
+            .install_at()
+            .is_some_and(|install_at| now() >= install_at);
         if was_removed
             && !is_due
             && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
         {
-            // The fence is open as after a beacon. The renewal of a hold may be unread, and the rest of its time may end before the
-            // next beacon.
+            // The fence is open as after a beacon. The renewal of a hold may be unread, and the
+            // rest of its time may end before the next beacon.
             let mut fenced = fenced_vips(guard.vips(), interfaces);
-            let open =
-                fenced.iter_mut().filter_map(|vip| vip.open_for.as_mut()).filter(|time| !time.is_zero());
+            let open = fenced
+                .iter_mut()
+                .filter_map(|vip| vip.open_for.as_mut())
+                .filter(|time| !time.is_zero());
             open.for_each(|time| *time = guard.timing().fence());
             fence.restore(&fenced, &links);
         } else if was_removed || is_due {
             self.install_fence(guard.vips(), interfaces).await;
         }
         if was_removed {
-            self.reporter.trouble("another program removed the fence; it is installed again".into());
+            self.reporter
+                .trouble("another program removed the fence; it is installed again".into());
         }
         self.report_fence();
     }
@@ -251,19 +315,23 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
     for (at, vip) in vips.iter().enumerate() {
         let (addresses, interface) = (vip.config.addresses.iter(), interfaces.of(at));
         if vip.is_hidden() {
-            moves.draining.extend(addresses.clone().filter_map(|address| match address {
-                IpAddr::V4(address) => Some((*address, interface.arp_sender_for(*address))),
-                IpAddr::V6(_) => None,
-            }));
+            moves
+                .draining
+                .extend(addresses.clone().filter_map(|address| match address {
+                    IpAddr::V4(address) => Some((*address, interface.arp_sender_for(*address))),
+                    IpAddr::V6(_) => None,
+                }));
         }
         if vip.is_moving() {
-            moves.addresses.extend(addresses.map(|address| MovedAddress {
-                vip: *address,
-                ring: vip.ring(),
-                is_hidden: vip.is_hidden(),
-                interface: interface.index(),
-                interface_name: interface.name_in_rules(),
-            }));
+            moves
+                .addresses
+                .extend(addresses.map(|address| MovedAddress {
+                    vip: *address,
+                    ring: vip.ring(),
+                    is_hidden: vip.is_hidden(),
+                    interface: interface.index(),
+                    interface_name: interface.name_in_rules(),
+                }));
         }
     }
     moves
@@ -271,5 +339,8 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
 
 /// The numbers of some of the VIPs in the fence, and how long it stays open for each one.
 fn opening_times(chosen: &[usize], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
-    chosen.iter().filter_map(|vip| Some((*vip as u32, vips[*vip].fence_open_for(now())?))).collect()
+    chosen
+        .iter()
+        .filter_map(|vip| Some((*vip as u32, vips[*vip].fence_open_for(now())?)))
+        .collect()
 }

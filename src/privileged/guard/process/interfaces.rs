@@ -1,7 +1,8 @@
-//! Follows the interfaces of the VIPs: they can disappear, come back as another interface, and change in all other ways.
+//! Follows the interfaces of the VIPs: they can disappear, come back as another interface, and
+//! change in all other ways.
 //!
-//! The kernel's events only show that something may have changed. The guard then reads the interface's state and adapts to
-//! it, so a report that is late or lost does no harm.
+//! The kernel's events only show that something may have changed. The guard then reads the
+//! interface's state and adapts to it, so a report that is late or lost does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,16 +19,16 @@ use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, Report, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
 
-/// While a VIP's interface can't have it, the guard reads the interface's state this often: the kernel doesn't report that
-/// IPv6 was switched on.
+/// While a VIP's interface can't have it, the guard reads the interface's state this often: the
+/// kernel doesn't report that IPv6 was switched on.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long an interface may wait for its first IPv4 address: at boot it can come by DHCP. After this time the VIP may be the
-/// only one.
+/// How long an interface may wait for its first IPv4 address: at boot it can come by DHCP. After
+/// this time the VIP may be the only one.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A VIP stays on an interface that is without its own addresses for this long. Programs that configure the network remove
-/// an address and add it again at once.
+/// A VIP stays on an interface that is without its own addresses for this long. Programs that
+/// configure the network remove an address and add it again at once.
 const ADDRESS_PAUSE: Duration = Duration::from_millis(200);
 
 /// A network interface that has VIPs.
@@ -70,9 +71,17 @@ async fn read_state(
     kernel: &Kernel,
     name: &str,
 ) -> Result<(Option<Link>, Vec<InterfaceAddress>), KernelError> {
-    let link = kernel.link(name).await.map_err(KernelError::during("read the interfaces"))?;
-    let Some(link) = link else { return Ok((None, Vec::new())) };
-    let addresses = kernel.addresses(link.index).await.map_err(KernelError::during("read the addresses"))?;
+    let link = kernel
+        .link(name)
+        .await
+        .map_err(KernelError::during("read the interfaces"))?;
+    let Some(link) = link else {
+        return Ok((None, Vec::new()));
+    };
+    let addresses = kernel
+        .addresses(link.index)
+        .await
+        .map_err(KernelError::during("read the addresses"))?;
     Ok((Some(link), addresses))
 }
 
@@ -80,35 +89,56 @@ impl Interface {
     /// An interface that has not been looked for yet.
     fn new(name: &str, all_vips: &[GuardVip]) -> Self {
         let here = || all_vips.iter().filter(|vip| vip.interface == name);
-        let vips = here().flat_map(|vip| vip.addresses.iter().copied()).collect();
+        let vips = here()
+            .flat_map(|vip| vip.addresses.iter().copied())
+            .collect();
         // The tunnel gets no address from other programs.
-        let is_ready =
-            here().any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
-        let waits_until = if is_ready { Time::ZERO } else { now() + ADDRESS_TIMEOUT };
-        Self { name: name.to_owned(), vips, open: None, waits_until, ipv4_lost_at: None, ipv6_lost_at: None }
+        let is_ready = here()
+            .any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
+        let waits_until = if is_ready {
+            Time::ZERO
+        } else {
+            now() + ADDRESS_TIMEOUT
+        };
+        Self {
+            name: name.to_owned(),
+            vips,
+            open: None,
+            waits_until,
+            ipv4_lost_at: None,
+            ipv6_lost_at: None,
+        }
     }
 
-    /// The kernel's number of the interface; 0 if it is missing. The kernel gives this number to no interface.
+    /// The kernel's number of the interface; 0 if it is missing. The kernel gives this number to no
+    /// interface.
     pub(super) fn index(&self) -> u32 {
         self.open.as_ref().map_or(0, |open| open.link.index)
     }
 
     /// The kernel's own name of the interface. The configuration may have an alternative one.
     pub(super) fn name_in_rules(&self) -> [u8; 16] {
-        interface_name(self.open.as_ref().map_or(&self.name, |open| &open.link.name))
+        interface_name(
+            self.open
+                .as_ref()
+                .map_or(&self.name, |open| &open.link.name),
+        )
     }
 
     /// The MAC address; all zeros if the interface is missing.
     pub(super) fn mac(&self) -> Mac {
-        self.open.as_ref().map(|open| open.link.mac).unwrap_or_default()
+        self.open
+            .as_ref()
+            .map(|open| open.link.mac)
+            .unwrap_or_default()
     }
 
     fn is_up(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.link.up)
     }
 
-    /// Adapts to the state in the kernel. A new interface gets new sockets. `node` is the node's own address, and `is_vip`
-    /// recognizes the addresses of all VIPs.
+    /// Adapts to the state in the kernel. A new interface gets new sockets. `node` is the node's
+    /// own address, and `is_vip` recognizes the addresses of all VIPs.
     fn adapt(
         &mut self,
         link: Option<Link>,
@@ -117,7 +147,8 @@ impl Interface {
         is_vip: impl Fn(&IpAddr) -> bool,
     ) -> Result<(), KernelError> {
         // The guard has added all addresses of the tunnel, except the link-local one of IPv6.
-        let is_from_guard = |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
+        let is_from_guard =
+            |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
         own.retain(|address| !is_vip(&address.ip) && !is_from_guard(address.ip));
         // The node's own address is the preferred source.
         own.sort_by_key(|address| address.ip != node);
@@ -131,7 +162,11 @@ impl Interface {
             self.open = None;
             return Ok(());
         };
-        let mut open = match self.open.take().filter(|open| open.link.index == link.index) {
+        let mut open = match self
+            .open
+            .take()
+            .filter(|open| open.link.index == link.index)
+        {
             Some(open) => open,
             None => OpenInterface::new(&self.name, link.clone(), &self.vips)?,
         };
@@ -145,12 +180,20 @@ impl Interface {
     /// When the loss of its own addresses will have an effect.
     fn loss_counts_at(&self, now: Time) -> Option<Time> {
         let lost_at = self.ipv4_lost_at.into_iter().chain(self.ipv6_lost_at);
-        lost_at.map(|at| at + ADDRESS_PAUSE).filter(|at| now < *at).min()
+        lost_at
+            .map(|at| at + ADDRESS_PAUSE)
+            .filter(|at| now < *at)
+            .min()
     }
 
-    /// The sender that an ARP request names instead of a VIP: an own address of the same subnet, or none (RFC 5227 section 1.1).
+    /// The sender that an ARP request names instead of a VIP: an own address of the same subnet, or
+    /// none (RFC 5227 section 1.1).
     pub(super) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
-        let mut own = self.open.iter().flat_map(|open| &open.own).filter(|own| own.has_in_subnet(vip.into()));
+        let mut own = self
+            .open
+            .iter()
+            .flat_map(|open| &open.own)
+            .filter(|own| own.has_in_subnet(vip.into()));
         match own.next().map(|own| own.ip) {
             Some(IpAddr::V4(address)) => address,
             Some(IpAddr::V6(_)) | None => Ipv4Addr::UNSPECIFIED,
@@ -159,19 +202,29 @@ impl Interface {
 
     /// Whether an own address of the interface brings a route to the subnet of a VIP.
     pub(super) fn reaches_subnet_of(&self, vip: IpAddr) -> bool {
-        self.open.iter().flat_map(|open| &open.own).any(|own| own.has_in_subnet(vip))
+        self.open
+            .iter()
+            .flat_map(|open| &open.own)
+            .any(|own| own.has_in_subnet(vip))
     }
 
-    /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length leads. None if the interface is missing.
+    /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length
+    /// leads. None if the interface is missing.
     fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
         let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
-        let addresses = vip.addresses.iter().copied().filter(|_| self.open.is_some() && !vip.is_routed);
-        addresses.filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
+        let addresses = vip
+            .addresses
+            .iter()
+            .copied()
+            .filter(|_| self.open.is_some() && !vip.is_routed);
+        addresses
+            .filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
     }
 
     /// Whether the interface can have a VIP with these addresses.
     fn state_for(&self, vip: &[IpAddr]) -> LinkState {
-        let Some(OpenInterface { link, .. }) = self.open.as_ref().filter(|open| open.link.up) else {
+        let Some(OpenInterface { link, .. }) = self.open.as_ref().filter(|open| open.link.up)
+        else {
             return LinkState::Down;
         };
         if vip.iter().all(|address| self.can_have(*address)) {
@@ -188,7 +241,8 @@ impl Interface {
     /// Whether the interface can have an address, and a route to the clients that use it.
     pub(super) fn can_have(&self, vip: IpAddr) -> bool {
         let now = now();
-        let is_lost = |lost_at: Option<Time>| lost_at.is_some_and(|at| now.since(at) >= ADDRESS_PAUSE);
+        let is_lost =
+            |lost_at: Option<Time>| lost_at.is_some_and(|at| now.since(at) >= ADDRESS_PAUSE);
         if vip.is_ipv4() {
             !is_lost(self.ipv4_lost_at) && now >= self.waits_until
         } else {
@@ -222,7 +276,12 @@ impl OpenInterface {
         let neighbours = neighbours.map_err(KernelError::during("open a packet socket"))?;
         let echo = Echo::open(name, vips.iter().any(IpAddr::is_ipv6));
         let echo = echo.map_err(KernelError::during("open a raw socket"))?;
-        Ok(Self { link, own: Vec::new(), neighbours, echo })
+        Ok(Self {
+            link,
+            own: Vec::new(),
+            neighbours,
+            echo,
+        })
     }
 }
 
@@ -259,23 +318,47 @@ impl Interfaces {
     ) -> Result<Self, KernelError> {
         let (mut all, mut vips) = (Vec::<Interface>::new(), Vec::new());
         for vip in &config.vips {
-            let interface = all.iter().position(|known| known.name == vip.interface).unwrap_or(all.len());
+            let interface = all
+                .iter()
+                .position(|known| known.name == vip.interface)
+                .unwrap_or(all.len());
             if interface == all.len() {
                 let mut new = Interface::new(&vip.interface, &config.vips);
-                // The guard is about to remove former VIPs. That must not look like the loss of an own address.
+                // The guard is about to remove former VIPs. That must not look like the loss of an
+                // own address.
                 let is_vip = |address: &IpAddr| {
-                    config.vips.iter().any(|vip| vip.addresses.contains(address))
+                    config
+                        .vips
+                        .iter()
+                        .any(|vip| vip.addresses.contains(address))
                         || config.former_addresses.contains(address)
                 };
                 let (link, addresses) = read_state(&kernel, &vip.interface).await?;
                 new.adapt(link, addresses, config.address, is_vip)?;
                 all.push(new);
             }
-            vips.push(AttachedVip { config: vip.clone(), interface, reported: None });
+            vips.push(AttachedVip {
+                config: vip.clone(),
+                interface,
+                reported: None,
+            });
         }
-        let own_macs =
-            kernel.links().await.into_iter().flatten().map(|link| (link.index, link.mac)).collect();
-        Ok(Self { kernel, reporter, all, vips, node: config.address, own_macs, recheck_at: None })
+        let own_macs = kernel
+            .links()
+            .await
+            .into_iter()
+            .flatten()
+            .map(|link| (link.index, link.mac))
+            .collect();
+        Ok(Self {
+            kernel,
+            reporter,
+            all,
+            vips,
+            node: config.address,
+            own_macs,
+            recheck_at: None,
+        })
     }
 
     /// The interface of a VIP.
@@ -288,7 +371,9 @@ impl Interfaces {
     }
 
     pub(super) fn vip_with(&self, address: IpAddr) -> Option<usize> {
-        self.vips.iter().position(|vip| vip.config.addresses.contains(&address))
+        self.vips
+            .iter()
+            .position(|vip| vip.config.addresses.contains(&address))
     }
 
     /// Whether the interface of a VIP can have it, as far as the kernel shows.
@@ -296,8 +381,8 @@ impl Interfaces {
         self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
     }
 
-    /// Whether a packet is from this machine. Linux also answers ARP requests for the addresses of other interfaces, so a second
-    /// interface on the same network answers for a VIP.
+    /// Whether a packet is from this machine. Linux also answers ARP requests for the addresses of
+    /// other interfaces, so a second interface on the same network answers for a VIP.
     pub(super) fn is_own(&self, mac: Mac) -> bool {
         self.own_macs.values().any(|own| *own == mac)
     }
@@ -315,7 +400,8 @@ impl Interfaces {
                 Change::Address { interface: index } | Change::LinkRemoved { interface: index } => {
                     interface.index() == *index
                 }
-                // The configuration can have an alternative name, so each new interface may be a missing one.
+                // The configuration can have an alternative name, so each new interface may be a
+                // missing one.
                 Change::Link(link) => interface.open.is_none() || interface.index() == link.index,
                 Change::Unknown => true,
             };
@@ -326,30 +412,55 @@ impl Interfaces {
 
     /// Reads the state of an interface and adapts to it. `None` if the kernel does not answer.
     pub(super) async fn update(&mut self, at: usize) -> Option<Update> {
-        let Self { kernel, reporter, vips, node, .. } = self;
+        let Self {
+            kernel,
+            reporter,
+            vips,
+            node,
+            ..
+        } = self;
         let interface = &mut self.all[at];
         let report = |name: &str, KernelError { action, error }| {
             reporter.trouble(format!("interface `{name}`: can't {action}: {error}"));
         };
         let state = reporter.wait_for(read_state(kernel, &interface.name)).await;
         let (link, addresses) = state.map_err(|error| report(&interface.name, error)).ok()?;
-        let present =
-            addresses.iter().filter(|address| address.is_single()).map(|address| address.ip).collect();
-        let is_vip = |address: &IpAddr| vips.iter().any(|vip| vip.config.addresses.contains(address));
-        let (was_up, former_index, former_mac) = (interface.is_up(), interface.index(), interface.mac());
+        let present = addresses
+            .iter()
+            .filter(|address| address.is_single())
+            .map(|address| address.ip)
+            .collect();
+        let is_vip = |address: &IpAddr| {
+            vips.iter()
+                .any(|vip| vip.config.addresses.contains(address))
+        };
+        let (was_up, former_index, former_mac) =
+            (interface.is_up(), interface.index(), interface.mac());
         if let Err(error) = interface.adapt(link, addresses, *node, is_vip) {
             report(&interface.name, error);
         }
         let is_replaced = (former_index, former_mac) != (interface.index(), interface.mac());
-        Some(Update { former_index, is_replaced, comes_up: interface.is_up() && !was_up, present })
+        Some(Update {
+            former_index,
+            is_replaced,
+            comes_up: interface.is_up() && !was_up,
+            present,
+        })
     }
 
-    /// Has the kernel ask again for neighbours that did not answer: the link was down, or the fence has dropped the requests
-    /// because of their new MAC address.
+    /// Has the kernel ask again for neighbours that did not answer: the link was down, or the fence
+    /// has dropped the requests because of their new MAC address.
     pub(super) async fn forget_unresolved(&self, at: usize) {
         let interface = &self.all[at];
-        if let Err(error) = self.reporter.wait_for(self.kernel.forget_unresolved(interface.index())).await {
-            self.reporter.trouble(format!("can't clear the neighbour table of {}: {error}", interface.name));
+        if let Err(error) = self
+            .reporter
+            .wait_for(self.kernel.forget_unresolved(interface.index()))
+            .await
+        {
+            self.reporter.trouble(format!(
+                "can't clear the neighbour table of {}: {error}",
+                interface.name
+            ));
         }
     }
 
@@ -366,18 +477,29 @@ impl Interfaces {
             };
             self.recheck_at = self.recheck_at.into_iter().chain(next).min();
             let knows_subnet = interface.unknown_subnets(&vip.config).next().is_none();
-            let report = VipReport::Link { state, mac, knows_subnet };
+            let report = VipReport::Link {
+                state,
+                mac,
+                knows_subnet,
+            };
             if vip.reported.replace(report.clone()).as_ref() != Some(&report) {
                 self.reporter.add(&Report::Vip(vip.config.id, report));
             }
         }
     }
 
-    /// Reports VIPs to whose subnets this node has no route, because neither an own address nor the configuration shows them.
+    /// Reports VIPs to whose subnets this node has no route, because neither an own address nor the
+    /// configuration shows them.
     pub(super) fn report_unknown_subnets(&self) {
-        let mut unknown = self.vips.iter().flat_map(|AttachedVip { config, interface, .. }| {
-            self.all[*interface].unknown_subnets(config).map(|address| (address, &config.interface))
-        });
+        let mut unknown = self.vips.iter().flat_map(
+            |AttachedVip {
+                 config, interface, ..
+             }| {
+                self.all[*interface]
+                    .unknown_subnets(config)
+                    .map(|address| (address, &config.interface))
+            },
+        );
         if let Some((address, interface)) = unknown.next() {
             self.reporter.trouble(format!(
                 "{interface} has no address in the subnet of the VIP {address}{}: hosts of this subnet get no reply unless the VIP is \

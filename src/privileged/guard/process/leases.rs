@@ -43,7 +43,10 @@ impl Leases {
             reporter,
             vips: vec![Lease::default(); config.vips.len()],
             former_addresses: config.former_addresses.clone(),
-            routes: Routes { configured: config.routes.clone(), former: config.former_routes.clone() },
+            routes: Routes {
+                configured: config.routes.clone(),
+                former: config.former_routes.clone(),
+            },
             refused_route: None,
             renewal: None,
         }
@@ -56,10 +59,13 @@ impl Leases {
     pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard, interfaces).await;
-        // If the VIP were announced before it receives packets, clients would lose their first ones.
+        // If the VIP were announced before it receives packets, clients would lose their first
+        // ones.
         let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
-            self.reporter.wait_for(interfaces.kernel.await_local_route(*last)).await;
+            self.reporter
+                .wait_for(interfaces.kernel.await_local_route(*last))
+                .await;
         }
     }
 
@@ -75,17 +81,23 @@ impl Leases {
 
     /// Waits for the end of the renewal; forever if there is none.
     pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
-        let Some(renewal) = &mut self.renewal else { return std::future::pending().await };
-        let mut refused = renewal.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let Some(renewal) = &mut self.renewal else {
+            return std::future::pending().await;
+        };
+        let mut refused = renewal
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         self.renewal = None;
         self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
-        self.reporter.refused_addresses("renew the lease of", &refused);
+        self.reporter
+            .refused_addresses("renew the lease of", &refused);
         guard.handle(Event::Renewed(vips_with(&refused, guard)), now());
     }
 
     fn report_route(&mut self, refusal: Option<String>) {
         if refusal != self.refused_route {
-            self.reporter.add(&Report::Rejected(Part::Routes, refusal.clone()));
+            self.reporter
+                .add(&Report::Rejected(Part::Routes, refusal.clone()));
             self.refused_route = refusal;
         }
     }
@@ -97,9 +109,11 @@ impl Leases {
             tunnel::lease_anchor(&mut batch, interfaces.of(*routed).index());
         }
         for at in vips.iter().copied() {
-            let (vip, lease, interface) = (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
+            let (vip, lease, interface) =
+                (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
             let mut addresses = vip.config.addresses.clone();
-            // An interface that can have none is about to lose the VIP, or to get its own addresses back.
+            // An interface that can have none is about to lose the VIP, or to get its own addresses
+            // back.
             if (!vip.is_draining || vip.config.is_routed)
                 && addresses.iter().any(|address| interface.can_have(*address))
             {
@@ -119,17 +133,26 @@ impl Leases {
                     }
                 }
             }
-            for (address, prefix) in
-                vip.config.subnets.iter().filter(|(address, _)| addresses.contains(address))
+            for (address, prefix) in vip
+                .config
+                .subnets
+                .iter()
+                .filter(|(address, _)| addresses.contains(address))
             {
                 if !interface.reaches_subnet_of(*address) {
                     batch.connect(interface.index(), *address, *prefix);
                 }
             }
-            self.routes.add(vip, &addresses, interface.index(), &mut batch);
+            self.routes
+                .add(vip, &addresses, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
-            lease.route_to(vip.ring().next, vip.config.is_routed, interface.index(), &mut batch);
+            lease.route_to(
+                vip.ring().next,
+                vip.config.is_routed,
+                interface.index(),
+                &mut batch,
+            );
             if has_grown {
                 guard.handle(Event::InterfaceChanged(at), now());
             }
@@ -140,11 +163,18 @@ impl Leases {
     pub(super) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let mut batch = Batch::default();
         for vip in vips {
-            self.routes.remove(guard.vips()[*vip].config.id, false, &mut batch);
+            self.routes
+                .remove(guard.vips()[*vip].config.id, false, &mut batch);
         }
-        let vips = vips.iter().filter(|vip| !guard.vips()[**vip].is_routed_without_hold());
-        for (vip, interface) in vips.map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index())) {
-            vip.addresses.iter().for_each(|address| batch.remove(interface, *address));
+        let vips = vips
+            .iter()
+            .filter(|vip| !guard.vips()[**vip].is_routed_without_hold());
+        for (vip, interface) in
+            vips.map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index()))
+        {
+            vip.addresses
+                .iter()
+                .for_each(|address| batch.remove(interface, *address));
             for (address, prefix) in vip.subnets.iter().filter(|(address, _)| address.is_ipv6()) {
                 batch.disconnect(interface, *address, *prefix);
             }
@@ -159,7 +189,10 @@ impl Leases {
         interfaces: &Interfaces,
     ) {
         let mut batch = Batch::default();
-        for (vip, interface) in vips.iter().map(|vip| (&guard.vips()[*vip], interfaces.of(*vip).index())) {
+        for (vip, interface) in vips
+            .iter()
+            .map(|vip| (&guard.vips()[*vip], interfaces.of(*vip).index()))
+        {
             self.routes.remove(vip.config.id, true, &mut batch);
             for address in vip.config.addresses.iter().copied() {
                 if !vip.config.is_routed {
@@ -183,15 +216,19 @@ impl Leases {
         guard.handle(Event::Finished(vips_with(&refused, guard)), now());
     }
 
-    /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that don't drain, and former addresses.
+    /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that
+    /// don't drain, and former addresses.
     pub(super) async fn remove_stale_addresses(
         &self,
         vips: &[usize],
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) -> Result<(), KernelError> {
-        let all =
-            interfaces.kernel.all_addresses().await.map_err(KernelError::during("read the addresses"))?;
+        let all = interfaces
+            .kernel
+            .all_addresses()
+            .await
+            .map_err(KernelError::during("read the addresses"))?;
         let mut batch = Batch::default();
         self.routes.remove_former(&mut batch);
         for vip in vips {
@@ -199,20 +236,34 @@ impl Leases {
             self.routes.remove(guarded.config.id, false, &mut batch);
             if !guarded.is_draining {
                 self.routes.remove(guarded.config.id, true, &mut batch);
-                for address in guarded.config.addresses.iter().filter(|_| guarded.config.is_routed) {
+                for address in guarded
+                    .config
+                    .addresses
+                    .iter()
+                    .filter(|_| guarded.config.is_routed)
+                {
                     tunnel::stop_accepting(&mut batch, interfaces.of(*vip).index(), *address);
                 }
             }
             let is_foreign = |address: &IpAddr| {
-                all.iter().any(|found| found.ip == *address && found.is_single() && !found.is_lease)
+                all.iter()
+                    .any(|found| found.ip == *address && found.is_single() && !found.is_lease)
             };
             // Also addresses that are missing: that shows whether the guard may change addresses.
-            let ours = guard.vips()[*vip].config.addresses.iter().filter(|address| !is_foreign(address));
+            let ours = guard.vips()[*vip]
+                .config
+                .addresses
+                .iter()
+                .filter(|address| !is_foreign(address));
             ours.for_each(|address| batch.remove(interfaces.of(*vip).index(), *address));
         }
-        // Another node may have taken a VIP that was removed while no guard ran. But a reload can have changed all of its addresses.
+        // Another node may have taken a VIP that was removed while no guard ran. But a reload can
+        // have changed all of its addresses.
         for vip in (0..guard.vips().len()).filter(|_| self.former_addresses.is_empty()) {
-            if !all.iter().any(|found| guard.vips()[vip].config.addresses.contains(&found.ip)) {
+            if !all
+                .iter()
+                .any(|found| guard.vips()[vip].config.addresses.contains(&found.ip))
+            {
                 guard.handle(Event::AddressMissing(vip), now());
             }
         }
@@ -235,7 +286,12 @@ impl Leases {
         let mut refused = interfaces.kernel.apply(batch).await;
         refused.remove(&ANY_ROUTE);
         let refused = refused.into_values().next();
-        refused.map_or(Ok(()), |error| Err(KernelError { action: "change addresses", error }))
+        refused.map_or(Ok(()), |error| {
+            Err(KernelError {
+                action: "change addresses",
+                error,
+            })
+        })
     }
 
     /// Compares the held VIPs of the interface `at` with its new state.
@@ -247,20 +303,35 @@ impl Leases {
         interfaces: &Interfaces,
     ) {
         if update.former_index != interfaces.all[at].index() {
-            // Another interface has got the name. The removal also succeeds if the former one is gone.
+            // Another interface has got the name. The removal also succeeds if the former one is
+            // gone.
             let mut batch = Batch::default();
-            for vip in interfaces.vips_on(at).map(|vip| &guard.vips()[vip]).filter(|vip| vip.has_hold()) {
-                vip.config.addresses.iter().for_each(|address| batch.remove(update.former_index, *address));
+            for vip in interfaces
+                .vips_on(at)
+                .map(|vip| &guard.vips()[vip])
+                .filter(|vip| vip.has_hold())
+            {
+                vip.config
+                    .addresses
+                    .iter()
+                    .for_each(|address| batch.remove(update.former_index, *address));
             }
             let refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
             self.reporter.refused_addresses("remove", &refused);
         }
         // The daemon releases a VIP if the interface can't have it.
-        for vip in interfaces.vips_on(at).filter(|vip| interfaces.is_usable_for(*vip)) {
+        for vip in interfaces
+            .vips_on(at)
+            .filter(|vip| interfaces.is_usable_for(*vip))
+        {
             if update.is_replaced {
                 guard.handle(Event::InterfaceChanged(vip), now());
             }
-            if !self.addresses(vip).iter().all(|address| update.present.contains(address)) {
+            if !self
+                .addresses(vip)
+                .iter()
+                .all(|address| update.present.contains(address))
+            {
                 guard.handle(Event::AddressMissing(vip), now());
             }
         }
@@ -272,10 +343,12 @@ impl Lease {
     fn route_to(&mut self, next: Option<Mac>, is_routed: bool, interface: u32, batch: &mut Batch) {
         let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
-        for address in
-            versions.into_iter().filter_map(|is_version| self.addresses.iter().copied().find(is_version))
+        for address in versions
+            .into_iter()
+            .filter_map(|is_version| self.addresses.iter().copied().find(is_version))
         {
-            // The kernel removes the route with this address. All VIPs on the tunnel share their routes.
+            // The kernel removes the route with this address. All VIPs on the tunnel share their
+            // routes.
             let source = if is_routed { ANCHOR } else { address };
             if let Some(mac) = next {
                 batch.add_next_hop(interface, source, next_hop(address, mac), mac);
@@ -289,7 +362,12 @@ impl Lease {
 
 /// The VIPs that have one of the refused addresses.
 fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<usize> {
-    let has_one =
-        |vip: &usize| guard.vips()[*vip].config.addresses.iter().any(|own| refused.contains_key(own));
+    let has_one = |vip: &usize| {
+        guard.vips()[*vip]
+            .config
+            .addresses
+            .iter()
+            .any(|own| refused.contains_key(own))
+    };
     (0..guard.vips().len()).filter(has_one).collect()
 }

@@ -1,7 +1,8 @@
-//! The guard process. It turns what arrives into events for the [`Guard`], and carries out its actions.
+//! The guard process. It turns what arrives into events for the [`Guard`], and carries out its
+//! actions.
 //!
-//! One loop does everything, always in this order: carry out the daemon's orders, read what other machines have sent, do what is
-//! due, and undo the changes of other programs.
+//! One loop does everything, always in this order: carry out the daemon's orders, read what other
+//! machines have sent, do what is due, and undo the changes of other programs.
 
 mod connections;
 mod direct_requests;
@@ -87,16 +88,26 @@ impl GuardProcess {
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.follow_interfaces(None).await;
             }
-            self.reachability.watch(&self.interfaces, &mut self.routing, &self.reporter);
+            self.reachability
+                .watch(&self.interfaces, &mut self.routing, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.connections.start_if_ordered(self.guard.vips());
-            self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
-            if self.tunnel.maintain(&self.interfaces, &mut self.tables).await {
+            self.foreign
+                .remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket)
+                .await;
+            if self
+                .tunnel
+                .maintain(&self.interfaces, &mut self.tables)
+                .await
+            {
                 self.follow_interfaces(None).await;
             }
-            self.spreading.maintain(&self.interfaces, &mut self.tables, &self.reporter);
+            self.spreading
+                .maintain(&self.interfaces, &mut self.tables, &self.reporter);
             self.tables.maintain(rules_changed);
-            self.firewall.maintain(rules_changed, &mut self.guard, &self.interfaces).await;
+            self.firewall
+                .maintain(rules_changed, &mut self.guard, &self.interfaces)
+                .await;
             self.carry_out_actions().await;
             let due = [
                 self.guard.next_deadline(),
@@ -107,8 +118,15 @@ impl GuardProcess {
                 self.spreading.deadline(),
                 self.tunnel.retry_at,
             ];
-            let deadline = due.into_iter().flatten().fold(self.reachability.deadline(), Ord::min);
-            let sleep = if more { Duration::ZERO } else { deadline.since(now()) };
+            let deadline = due
+                .into_iter()
+                .flatten()
+                .fold(self.reachability.deadline(), Ord::min);
+            let sleep = if more {
+                Duration::ZERO
+            } else {
+                deadline.since(now())
+            };
             (network_readable, rules_changed) = (more, false);
             tokio::select! {
                 biased;
@@ -151,9 +169,14 @@ impl GuardProcess {
                 Order::Start(_) => self.reporter.trouble("the guard was started twice".into()),
                 Order::SetPeers(address, peers) => {
                     self.interfaces.node = address;
-                    self.tunnel.set_peers(address, peers.iter().map(SocketAddr::ip), &mut self.tables);
+                    self.tunnel.set_peers(
+                        address,
+                        peers.iter().map(SocketAddr::ip),
+                        &mut self.tables,
+                    );
                     if let Err(error) = self.peers.set(address, peers) {
-                        self.reporter.trouble(format!("can't open a socket: {error}"));
+                        self.reporter
+                            .trouble(format!("can't open a socket: {error}"));
                     }
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
@@ -165,13 +188,19 @@ impl GuardProcess {
                         self.reachability.try_neighbour(vip.interface, address);
                     }
                 }
-                Order::CountConnections { vip, reset, daemon_user } => {
+                Order::CountConnections {
+                    vip,
+                    reset,
+                    daemon_user,
+                } => {
                     self.connections.order(vip, reset, daemon_user);
                 }
                 Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
                 // A kernel without a firewall has none.
                 Order::ListDroppingChains => {
-                    self.reporter.add(&Report::DroppingChains(drops::dropping().unwrap_or_default()));
+                    self.reporter.add(&Report::DroppingChains(
+                        drops::dropping().unwrap_or_default(),
+                    ));
                 }
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }
@@ -189,7 +218,14 @@ impl GuardProcess {
     }
 
     async fn carry_out(&mut self, action: Action) {
-        let Self { guard, reporter, interfaces, leases, firewall, .. } = self;
+        let Self {
+            guard,
+            reporter,
+            interfaces,
+            leases,
+            firewall,
+            ..
+        } = self;
         match action {
             Action::Report(report) => reporter.add(&report),
             Action::SendReports => reporter.send(),
@@ -201,20 +237,26 @@ impl GuardProcess {
             }
             Action::ReadInterfaces => {
                 self.follow_interfaces(None).await;
-                let unusable =
-                    (0..self.interfaces.vips.len()).filter(|vip| !self.interfaces.is_usable_for(*vip));
-                self.guard.handle(Event::Finished(unusable.collect()), now());
+                let unusable = (0..self.interfaces.vips.len())
+                    .filter(|vip| !self.interfaces.is_usable_for(*vip));
+                self.guard
+                    .handle(Event::Finished(unusable.collect()), now());
             }
 
             Action::RemoveLeftovers(vips) => {
-                if let Err(refusal) = leases.remove_stale_addresses(&vips, guard, interfaces).await {
+                if let Err(refusal) = leases
+                    .remove_stale_addresses(&vips, guard, interfaces)
+                    .await
+                {
                     reporter.refuse(&refusal);
                     self.has_ended = true;
                 }
             }
             Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
             Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
-            Action::RemoveFromLoopback(vips) => leases.remove_from_loopback(&vips, guard, interfaces).await,
+            Action::RemoveFromLoopback(vips) => {
+                leases.remove_from_loopback(&vips, guard, interfaces).await
+            }
             Action::Renew(vips) => {
                 firewall.renew(&vips, guard.vips(), interfaces);
                 leases.renew(&vips, guard, interfaces);
@@ -225,20 +267,31 @@ impl GuardProcess {
 
             Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
             Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
-            Action::ExtendFence(vips) => firewall.extend_fence(&vips, guard.vips(), interfaces).await,
+            Action::ExtendFence(vips) => {
+                firewall.extend_fence(&vips, guard.vips(), interfaces).await
+            }
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),
             Action::UninstallFence(blocked) => {
-                firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await;
+                firewall
+                    .uninstall_fence(blocked.map(|vip| interfaces.of(vip)))
+                    .await;
             }
 
             Action::Announce(vips) => self.announce(&vips),
             Action::ReadAnswers => _ = self.read_replies(),
             Action::Ping(vip, range) => {
-                network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip));
+                network::ping(
+                    &guard.vips()[vip].config.addresses[range],
+                    interfaces.of(vip),
+                );
             }
             Action::Probe(vip, range, target) => {
-                network::probe(&guard.vips()[vip].config.addresses[range], target, interfaces.of(vip));
+                network::probe(
+                    &guard.vips()[vip].config.addresses[range],
+                    target,
+                    interfaces.of(vip),
+                );
             }
             Action::Resign(resignations) => self.peers.resign(resignations),
             Action::Pause(time) => tokio::time::sleep(time).await,
@@ -252,20 +305,35 @@ impl GuardProcess {
         }
     }
 
-    /// Announces VIPs to all machines, and then to single ones. True marks the first announcement of a hold.
+    /// Announces VIPs to all machines, and then to single ones. True marks the first announcement
+    /// of a hold.
     fn announce(&mut self, vips: &[(usize, bool)]) {
-        let Self { guard, reporter, interfaces, leases, routing, reachability, .. } = self;
+        let Self {
+            guard,
+            reporter,
+            interfaces,
+            leases,
+            routing,
+            reachability,
+            ..
+        } = self;
         let mut announced = vec![Vec::new(); interfaces.all.len()];
         for &(vip, first) in vips {
-            let report = network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
+            let report =
+                network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
             reporter.add(&Report::Vip(guard.vips()[vip].config.id, report));
             announced[interfaces.vips[vip].interface].extend(leases.addresses(vip));
             if first {
                 routing.mark_outdated();
             }
         }
-        for (at, addresses) in announced.iter().enumerate().filter(|(_, addresses)| !addresses.is_empty()) {
-            self.direct_requests.send(addresses, at, interfaces, routing, reachability);
+        for (at, addresses) in announced
+            .iter()
+            .enumerate()
+            .filter(|(_, addresses)| !addresses.is_empty())
+        {
+            self.direct_requests
+                .send(addresses, at, interfaces, routing, reachability);
         }
     }
 
@@ -278,7 +346,8 @@ impl GuardProcess {
         more
     }
 
-    /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and reports it.
+    /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and
+    /// reports it.
     async fn follow_interfaces(&mut self, changes: Option<&[Change]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),
@@ -292,19 +361,29 @@ impl GuardProcess {
         let mut is_replaced = changes.contains(&Change::Unknown);
         let mut newly_usable = Vec::new();
         for at in affected {
-            let Some(update) = self.interfaces.update(at).await else { continue };
-            self.leases.follow_interface(at, &update, &mut self.guard, &self.interfaces).await;
+            let Some(update) = self.interfaces.update(at).await else {
+                continue;
+            };
+            self.leases
+                .follow_interface(at, &update, &mut self.guard, &self.interfaces)
+                .await;
             is_replaced |= update.is_replaced;
             newly_usable.extend((update.is_replaced || update.comes_up).then_some(at));
         }
         if is_replaced {
-            self.firewall.install_fence(self.guard.vips(), &self.interfaces).await;
+            self.firewall
+                .install_fence(self.guard.vips(), &self.interfaces)
+                .await;
         }
         for at in newly_usable {
             self.interfaces.forget_unresolved(at).await;
         }
         // The daemon opens its own sockets before it takes a VIP.
-        if is_replaced || changes.iter().any(|change| matches!(change, Change::Address { .. })) {
+        if is_replaced
+            || changes
+                .iter()
+                .any(|change| matches!(change, Change::Address { .. }))
+        {
             self.foreign.check_at = Some(now());
             self.reporter.add(&Report::NetworkChanged);
         }

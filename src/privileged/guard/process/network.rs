@@ -25,7 +25,12 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn open(address: IpAddr, sealer: Sealer) -> io::Result<Self> {
-        Ok(Self { address, socket: open_socket(address)?, sealer, recipients: Vec::new() })
+        Ok(Self {
+            address,
+            socket: open_socket(address)?,
+            sealer,
+            recipients: Vec::new(),
+        })
     }
 
     pub(super) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
@@ -40,7 +45,10 @@ impl Peers {
         for resignation in resignations {
             let message = message::encode(&Message::Resignation(resignation));
             for peer in &self.recipients {
-                let route = Route { from: self.address, to: peer.ip() };
+                let route = Route {
+                    from: self.address,
+                    to: peer.ip(),
+                };
                 for datagram in self.sealer.seal(&message, route) {
                     let _ = self.socket.send_to(&datagram, peer);
                 }
@@ -51,7 +59,8 @@ impl Peers {
 
 /// Opens the socket for resignations, from the node's own address if possible.
 fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind((address, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let socket =
+        UdpSocket::bind((address, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
@@ -90,26 +99,46 @@ pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
     // The daemon knows when the interface is missing or down. Then there are no replies.
     let Some(open) = &interface.open else { return };
     for address in addresses {
-        for recipient in target.is_broadcast.then_some(None).into_iter().chain(target.mac.map(Some)) {
+        for recipient in target
+            .is_broadcast
+            .then_some(None)
+            .into_iter()
+            .chain(target.mac.map(Some))
+        {
             let _ = open.neighbours.probe(*address, recipient);
         }
     }
 }
 
-/// Reads what other machines have sent. Returns the events, each claim once, and whether there may be more.
+/// Reads what other machines have sent. Returns the events, each claim once, and whether there may
+/// be more.
 pub(super) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,
 ) -> (Vec<Event>, bool) {
     let (mut events, mut claims, mut more) = (Vec::new(), BTreeSet::new(), false);
     for (at, interface) in interfaces.all.iter().enumerate() {
-        let Some(open) = &interface.open else { continue };
-        let vip_with =
-            |address| interfaces.vip_with(address).filter(|vip| interfaces.vips[*vip].interface == at);
-        events.extend(open.echo.read_replies().into_iter().filter_map(vip_with).map(Event::EchoReply));
+        let Some(open) = &interface.open else {
+            continue;
+        };
+        let vip_with = |address| {
+            interfaces
+                .vip_with(address)
+                .filter(|vip| interfaces.vips[*vip].interface == at)
+        };
+        events.extend(
+            open.echo
+                .read_replies()
+                .into_iter()
+                .filter_map(vip_with)
+                .map(Event::EchoReply),
+        );
         let (packets, has_more) = open.neighbours.read_packets();
         more |= has_more;
-        for (shown, mac) in packets.into_iter().filter(|(_, mac)| !interfaces.is_own(*mac)) {
+        for (shown, mac) in packets
+            .into_iter()
+            .filter(|(_, mac)| !interfaces.is_own(*mac))
+        {
             match shown {
                 AddressUse::Claimed(address) => match vip_with(address) {
                     Some(vip) => drop(claims.insert((vip, mac))),
@@ -121,7 +150,11 @@ pub(super) fn read_replies(
             }
         }
     }
-    events.extend(claims.into_iter().map(|(vip, mac)| Event::Claimed(vip, mac)));
+    events.extend(
+        claims
+            .into_iter()
+            .map(|(vip, mac)| Event::Claimed(vip, mac)),
+    );
     (events, more)
 }
 
@@ -129,10 +162,18 @@ pub(super) fn read_replies(
 pub(super) async fn any_readable(interfaces: &Interfaces) {
     poll_fn(|context| {
         let mut ready = false;
-        for interface in interfaces.all.iter().filter_map(|interface| interface.open.as_ref()) {
+        for interface in interfaces
+            .all
+            .iter()
+            .filter_map(|interface| interface.open.as_ref())
+        {
             ready |= interface.neighbours.poll_readable(context).is_ready();
         }
-        if ready { Poll::Ready(()) } else { Poll::Pending }
+        if ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }

@@ -1,13 +1,15 @@
 //! Whether the interfaces of the VIPs still reach other machines.
 //!
-//! A switch port can be dead although the link is up. The guard therefore asks a machine on each network a few times per
-//! second for its address, by ARP or ND. If no packet arrives, it asks all machines that it knows there in quick succession,
-//! and reports after about a second that it reaches none. The daemon compares this with the other nodes.
+//! A switch port can be dead although the link is up. The guard therefore asks a machine on each
+//! network a few times per second for its address, by ARP or ND. If no packet arrives, it asks all
+//! machines that it knows there in quick succession, and reports after about a second that it
+//! reaches none. The daemon compares this with the other nodes.
 //!
 //! It also asks the gateways on each interface once a second, and reports whether they answer.
 //!
-//! The guard learns of machines from ARP packets, from the kernel's neighbour table and routes, and from other nodes. The
-//! cluster's nodes don't count: if two nodes don't reach each other, neither knows whose port is dead.
+//! The guard learns of machines from ARP packets, from the kernel's neighbour table and routes, and
+//! from other nodes. The cluster's nodes don't count: if two nodes don't reach each other, neither
+//! knows whose port is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,16 +22,19 @@ use crate::guard::clock::now;
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{Mac, Time, VipId};
 
-/// The time between two rounds. In each round the guard reads what has arrived since the last one, and asks again.
+/// The time between two rounds. In each round the guard reads what has arrived since the last one,
+/// and asks again.
 const ROUND: Duration = Duration::from_millis(400);
 /// The time between two rounds while it is not clear whether any machine answers.
 const QUICK_ROUND: Duration = Duration::from_millis(50);
-/// After this many rounds without a packet, the interface reaches no machine. With 30 % packet loss, one machine's answers are
-/// missing in so many rounds once in 800 cases.
+/// After this many rounds without a packet, the interface reaches no machine. With 30 % packet
+/// loss, one machine's answers are missing in so many rounds once in 800 cases.
 const SILENT_ROUNDS: u32 = 10;
-/// After this many rounds without a packet, the rounds slow down again. The daemon has decided by then.
+/// After this many rounds without a packet, the rounds slow down again. The daemon has decided by
+/// then.
 const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
-/// The machine that the guard asks is replaced by another one after it has been silent for this many rounds.
+/// The machine that the guard asks is replaced by another one after it has been silent for this
+/// many rounds.
 const REPLACEMENT_ROUNDS: u32 = 2;
 /// How often the guard asks a gateway, and how long its answer is valid.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,8 +88,14 @@ impl ReachabilityWatch {
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
     pub(super) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
-        let known = self.interfaces.get(interface).into_iter().flat_map(|interface| &interface.known);
-        known.filter(|known| known.mac.is_some()).map(|known| (known.address, known.mac))
+        let known = self
+            .interfaces
+            .get(interface)
+            .into_iter()
+            .flat_map(|interface| &interface.known);
+        known
+            .filter(|known| known.mac.is_some())
+            .map(|known| (known.address, known.mac))
     }
 
     pub(super) fn is_node(&self, mac: Mac) -> bool {
@@ -93,19 +104,28 @@ impl ReachabilityWatch {
 
     fn interface(&mut self, interface: usize) -> &mut Reachability {
         if self.interfaces.len() <= interface {
-            self.interfaces.resize_with(interface + 1, Reachability::default);
+            self.interfaces
+                .resize_with(interface + 1, Reachability::default);
         }
         &mut self.interfaces[interface]
     }
 
     /// Ends the current round if it is time, reports what has changed, and starts the next one.
-    pub(super) fn watch(&mut self, interfaces: &Interfaces, routing: &mut Routing, reporter: &Reporter) {
+    pub(super) fn watch(
+        &mut self,
+        interfaces: &Interfaces,
+        routing: &mut Routing,
+        reporter: &Reporter,
+    ) {
         if now() < self.round_ends_at {
             return;
         }
-        let (mut is_any_unclear, reported_gateways) = (false, std::mem::take(&mut self.reported_gateways));
+        let (mut is_any_unclear, reported_gateways) =
+            (false, std::mem::take(&mut self.reported_gateways));
         for (at, interface) in interfaces.all.iter().enumerate() {
-            let Some(open) = &interface.open else { continue };
+            let Some(open) = &interface.open else {
+                continue;
+            };
             for (address, mac) in open.neighbours.read_senders() {
                 if interfaces.vip_with(address).is_none() {
                     self.record_packet(at, address, mac);
@@ -115,15 +135,21 @@ impl ReachabilityWatch {
             if !open.link.up {
                 continue;
             }
-            let gateways =
-                routing.gateways(interface.index()).filter(|gateway| interfaces.vip_with(*gateway).is_none());
-            for (address, mac) in self.interface(at).gateways_to_ask(gateways, &interface.vips) {
+            let gateways = routing
+                .gateways(interface.index())
+                .filter(|gateway| interfaces.vip_with(*gateway).is_none());
+            for (address, mac) in self
+                .interface(at)
+                .gateways_to_ask(gateways, &interface.vips)
+            {
                 let _ = open.neighbours.ask(address, mac);
                 // The first answer lets this node preempt, so it should not wait for a whole round.
                 is_any_unclear |= mac.is_none();
             }
-            for vip in
-                interfaces.vips_on(at).map(|vip| &interfaces.vips[vip].config).filter(|_| routing.is_known())
+            for vip in interfaces
+                .vips_on(at)
+                .map(|vip| &interfaces.vips[vip].config)
+                .filter(|_| routing.is_known())
             {
                 let answers = self.interface(at).reaches_gateway(&vip.addresses);
                 self.reported_gateways.insert(vip.id, answers);
@@ -137,8 +163,10 @@ impl ReachabilityWatch {
             let reachability = self.interface(at);
             if let Some(Answering(address)) = reachability.end_round() {
                 for vip in interfaces.vips_on(at) {
-                    reporter
-                        .add(&Report::Vip(interfaces.vips[vip].config.id, VipReport::Neighbour { address }));
+                    reporter.add(&Report::Vip(
+                        interfaces.vips[vip].config.id,
+                        VipReport::Neighbour { address },
+                    ));
                 }
             }
             if reachability.silent == 1 {
@@ -150,14 +178,23 @@ impl ReachabilityWatch {
                 let _ = open.neighbours.ask(address, mac);
             }
         }
-        self.round_ends_at = now() + if is_any_unclear || !routing.is_known() { QUICK_ROUND } else { ROUND };
+        self.round_ends_at = now()
+            + if is_any_unclear || !routing.is_known() {
+                QUICK_ROUND
+            } else {
+                ROUND
+            };
     }
 
     /// Adds the machines that the kernel knows on an interface: its neighbours, and the gateways.
     fn suggest_neighbours(&mut self, at: usize, interfaces: &Interfaces, routing: &Routing) {
         let index = interfaces.all[at].index();
-        let neighbours = routing.neighbours(index).map(|neighbour| (neighbour.address, neighbour.mac));
-        for (address, mac) in neighbours.chain(routing.gateways(index).map(|gateway| (gateway, None))) {
+        let neighbours = routing
+            .neighbours(index)
+            .map(|neighbour| (neighbour.address, neighbour.mac));
+        for (address, mac) in
+            neighbours.chain(routing.gateways(index).map(|gateway| (gateway, None)))
+        {
             if interfaces.vip_with(address).is_none() && !mac.is_some_and(|mac| self.is_node(mac)) {
                 self.interface(at).suggest(address, mac);
             }
@@ -191,7 +228,9 @@ struct Gateway {
 impl Gateway {
     /// `None` unless it has answered within this time.
     fn mac_within(&self, time: Duration) -> Option<Mac> {
-        self.answer.filter(|(at, _)| now().since(*at) < time).map(|(_, mac)| mac)
+        self.answer
+            .filter(|(at, _)| now().since(*at) < time)
+            .map(|(_, mac)| mac)
     }
 }
 
@@ -213,19 +252,36 @@ impl Reachability {
     fn record_packet(&mut self, address: IpAddr, mac: Mac) {
         self.known.retain(|known| known.address != address);
         self.make_room();
-        self.known.insert(0, Neighbour { address, mac: Some(mac), heard: true });
+        self.known.insert(
+            0,
+            Neighbour {
+                address,
+                mac: Some(mac),
+                heard: true,
+            },
+        );
     }
 
-    /// Follows the routes, and returns the gateways that are due. Only those of the IP versions of `vips` can be asked.
+    /// Follows the routes, and returns the gateways that are due. Only those of the IP versions of
+    /// `vips` can be asked.
     fn gateways_to_ask(
         &mut self,
         present: impl Iterator<Item = IpAddr>,
         vips: &[IpAddr],
     ) -> Vec<(IpAddr, Option<Mac>)> {
-        let present = present.filter(|gateway| vips.iter().any(|vip| vip.is_ipv4() == gateway.is_ipv4()));
-        let known = |address| (address, self.gateways.get(&address).copied().unwrap_or_default());
+        let present =
+            present.filter(|gateway| vips.iter().any(|vip| vip.is_ipv4() == gateway.is_ipv4()));
+        let known = |address| {
+            (
+                address,
+                self.gateways.get(&address).copied().unwrap_or_default(),
+            )
+        };
         self.gateways = present.take(MAX_KNOWN).map(known).collect();
-        let due = self.gateways.iter_mut().filter(|(_, gateway)| now() >= gateway.due_at);
+        let due = self
+            .gateways
+            .iter_mut()
+            .filter(|(_, gateway)| now() >= gateway.due_at);
         let ask = |(address, gateway): (&IpAddr, &mut Gateway)| {
             gateway.due_at = now() + GATEWAY_INTERVAL;
             // A silent gateway may have got another MAC address.
@@ -236,11 +292,17 @@ impl Reachability {
 
     /// See [`VipReport::Gateway`].
     fn reaches_gateway(&self, vip: &[IpAddr]) -> Option<bool> {
-        let versions =
-            [true, false].into_iter().filter(|is_ipv4| vip.iter().any(|ip| ip.is_ipv4() == *is_ipv4));
+        let versions = [true, false]
+            .into_iter()
+            .filter(|is_ipv4| vip.iter().any(|ip| ip.is_ipv4() == *is_ipv4));
         let answers = versions.filter_map(|is_ipv4| {
-            let gateways = self.gateways.iter().filter(|(address, _)| address.is_ipv4() == is_ipv4);
-            gateways.map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT).is_some()).max()
+            let gateways = self
+                .gateways
+                .iter()
+                .filter(|(address, _)| address.is_ipv4() == is_ipv4);
+            gateways
+                .map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT).is_some())
+                .max()
         });
         answers.min()
     }
@@ -248,7 +310,10 @@ impl Reachability {
     /// Removes the machine that was silent for the longest time if there are too many.
     fn make_room(&mut self) {
         if self.known.len() >= MAX_KNOWN {
-            let oldest = self.known.iter().rposition(|known| Some(known.address) != self.chosen);
+            let oldest = self
+                .known
+                .iter()
+                .rposition(|known| Some(known.address) != self.chosen);
             oldest.map(|oldest| self.known.remove(oldest));
         }
     }
@@ -256,7 +321,11 @@ impl Reachability {
     /// Adds a machine that may be on the network.
     fn suggest(&mut self, address: IpAddr, mac: Option<Mac>) {
         if self.known.len() < MAX_KNOWN && self.known.iter().all(|known| known.address != address) {
-            self.known.push(Neighbour { address, mac, heard: false });
+            self.known.push(Neighbour {
+                address,
+                mac,
+                heard: false,
+            });
         }
     }
 
@@ -268,15 +337,25 @@ impl Reachability {
 
     /// Removes machines that turned out to be nodes of the cluster.
     fn remove(&mut self, macs: &BTreeSet<Mac>) {
-        self.known.retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
-        self.chosen = self.chosen.filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
+        self.known
+            .retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
+        self.chosen = self
+            .chosen
+            .filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
     }
 
     /// Ends a round. Returns what has changed for the daemon.
     fn end_round(&mut self) -> Option<Answering> {
-        let heard =
-            |address: Option<IpAddr>| self.known.iter().any(|n| n.heard && Some(n.address) == address);
-        self.chosen_silent = if heard(self.chosen) { 0 } else { self.chosen_silent + 1 };
+        let heard = |address: Option<IpAddr>| {
+            self.known
+                .iter()
+                .any(|n| n.heard && Some(n.address) == address)
+        };
+        self.chosen_silent = if heard(self.chosen) {
+            0
+        } else {
+            self.chosen_silent + 1
+        };
         match self.known.iter().find(|neighbour| neighbour.heard) {
             Some(latest) => {
                 self.silent = 0;
@@ -286,17 +365,21 @@ impl Reachability {
             }
             None => self.silent = self.silent.saturating_add(1),
         }
-        self.known.iter_mut().for_each(|neighbour| neighbour.heard = false);
+        self.known
+            .iter_mut()
+            .for_each(|neighbour| neighbour.heard = false);
         if self.silent >= SILENT_ROUNDS {
             self.chosen = None;
         }
         // At the start, the daemon gets no result until all machines had time to answer.
-        let is_known = self.chosen.is_some() || self.silent >= SILENT_ROUNDS || self.reported.is_some();
+        let is_known =
+            self.chosen.is_some() || self.silent >= SILENT_ROUNDS || self.reported.is_some();
         let answering = Answering(self.chosen);
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
-    /// The machines to ask in the next round, with their MAC addresses if the packet should go to them alone.
+    /// The machines to ask in the next round, with their MAC addresses if the packet should go to
+    /// them alone.
     fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let (is_silent, chosen) = (self.silent > 0, self.chosen);
         // A machine may have got another MAC address.
@@ -321,8 +404,13 @@ mod tests {
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
-    /// Ends a number of rounds in which these machines answer if they are asked. Returns all reports.
-    fn rounds(interface: &mut Reachability, count: u32, answering: &[IpAddr]) -> Vec<Option<IpAddr>> {
+    /// Ends a number of rounds in which these machines answer if they are asked. Returns all
+    /// reports.
+    fn rounds(
+        interface: &mut Reachability,
+        count: u32,
+        answering: &[IpAddr],
+    ) -> Vec<Option<IpAddr>> {
         let mut reports = Vec::new();
         for _ in 0..count {
             let asked: Vec<IpAddr> = interface.to_ask().map(|(address, _)| address).collect();
@@ -354,14 +442,21 @@ mod tests {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
         interface.suggest(GATEWAY, None);
-        assert_eq!(rounds(&mut interface, 10, &[CLIENT, GATEWAY]), [Some(CLIENT)]);
+        assert_eq!(
+            rounds(&mut interface, 10, &[CLIENT, GATEWAY]),
+            [Some(CLIENT)]
+        );
         assert_eq!(rounds(&mut interface, 10, &[GATEWAY]), [Some(GATEWAY)]);
     }
 
     #[test]
     fn a_machine_that_another_node_reaches_is_asked_at_once() {
         let mut interface = Reachability::default();
-        assert_eq!(rounds(&mut interface, QUICK_ROUNDS, &[GATEWAY]), [None], "it knows no machine");
+        assert_eq!(
+            rounds(&mut interface, QUICK_ROUNDS, &[GATEWAY]),
+            [None],
+            "it knows no machine"
+        );
         interface.try_neighbour(GATEWAY);
         assert!(interface.is_unclear());
         assert_eq!(rounds(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
@@ -393,7 +488,15 @@ mod tests {
         }
         interface.try_neighbour(IpAddr::from([198, 51, 100, 1]));
         assert_eq!(interface.known.len(), MAX_KNOWN);
-        assert_eq!(rounds(&mut interface, 2, &[]).len(), 1, "it reaches the latest one");
-        assert!(interface.to_ask().any(|(address, _)| address == IpAddr::from([198, 51, 100, 1])));
+        assert_eq!(
+            rounds(&mut interface, 2, &[]).len(),
+            1,
+            "it reaches the latest one"
+        );
+        assert!(
+            interface
+                .to_ask()
+                .any(|(address, _)| address == IpAddr::from([198, 51, 100, 1]))
+        );
     }
 }

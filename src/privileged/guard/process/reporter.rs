@@ -27,8 +27,8 @@ pub(super) struct Reporter(pub(super) Rc<Channel>);
 impl Reporter {
     /// Adds a report to those that [`send`](Self::send) sends.
     pub(super) fn add(&self, report: &Report) {
-        // This fails if the daemon is dead, or hangs and has left too many reports unread. The deadlines of its holds
-        // cover both cases.
+        // This fails if the daemon is dead, or hangs and has left too many reports unread. The
+        // deadlines of its holds cover both cases.
         let _ = self.0.add(report);
     }
 
@@ -43,7 +43,10 @@ impl Reporter {
     /// Reports the first address that the kernel has refused, if there is one.
     pub(super) fn refused_addresses(&self, action: &str, refused: &Refusals) {
         if let Some((address, error)) = refused.first_key_value() {
-            self.trouble(format!("can't {action} {address}{}: {error}", and_more(refused.len())));
+            self.trouble(format!(
+                "can't {action} {address}{}: {error}",
+                and_more(refused.len())
+            ));
         }
     }
 
@@ -54,7 +57,10 @@ impl Reporter {
         } else {
             "`ip addr` and `dmesg` may show the cause"
         };
-        self.add(&Report::Refused { error: format!("the guard can't {action}: {error}"), hint: hint.into() });
+        self.add(&Report::Refused {
+            error: format!("the guard can't {action}: {error}"),
+            hint: hint.into(),
+        });
         self.send();
     }
 
@@ -74,5 +80,9 @@ impl Reporter {
 
 /// What follows the first of this many addresses in a text.
 pub(super) fn and_more(count: usize) -> String {
-    if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+    if count > 1 {
+        format!(" and {} more", count - 1)
+    } else {
+        String::new()
+    }
 }

@@ -1,4 +1,5 @@
-//! Follows the node's routes: finds the gateways and neighbours of the VIPs' interfaces, and maintains the [`source_routing`].
+//! Follows the node's routes: finds the gateways and neighbours of the VIPs' interfaces, and
+//! maintains the [`source_routing`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,8 @@ use crate::guard::source_routing;
 use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 
-/// How often the kernel's tables are read. The guard doesn't follow reports of routes: a routing daemon causes too many.
+/// How often the kernel's tables are read. The guard doesn't follow reports of routes: a routing
+/// daemon causes too many.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two reads.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -65,25 +67,44 @@ impl Routing {
 
     /// When [`start_if_due`](Self::start_if_due) is due.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.running.is_none().then(|| self.read_at + if self.is_outdated { MIN_INTERVAL } else { INTERVAL })
+        self.running.is_none().then(|| {
+            self.read_at
+                + if self.is_outdated {
+                    MIN_INTERVAL
+                } else {
+                    INTERVAL
+                }
+        })
     }
 
     /// Starts to read the tables and to correct the rules. The loop goes on meanwhile.
     pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
         if self.deadline().is_some_and(|at| now() >= at) {
             (self.read_at, self.is_outdated) = (now(), false);
-            // The answers of a VIP with a route leave as those of the node do, and never through the tunnel.
-            let networks = interfaces.all.iter().filter(|interface| interface.name != TUNNEL);
+            // The answers of a VIP with a route leave as those of the node do, and never through
+            // the tunnel.
+            let networks = interfaces
+                .all
+                .iter()
+                .filter(|interface| interface.name != TUNNEL);
             let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
-            let survey = survey(interfaces.kernel.clone(), vips.collect(), self.table_numbers.clone());
+            let survey = survey(
+                interfaces.kernel.clone(),
+                vips.collect(),
+                self.table_numbers.clone(),
+            );
             self.running = Some(tokio::spawn(survey));
         }
     }
 
     /// Waits for the end of the read; forever if there is none.
     pub(super) async fn await_result(&mut self) {
-        let Some(running) = &mut self.running else { return std::future::pending().await };
-        let result = running.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let Some(running) = &mut self.running else {
+            return std::future::pending().await;
+        };
+        let result = running
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         (self.running, self.has_result) = (None, true);
         let failure = match result {
             Ok(survey) => {
@@ -119,35 +140,65 @@ impl Routing {
 
     /// The gateways behind an interface.
     pub(super) fn gateways(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
-        self.survey.gateways.iter().filter(move |(at, _)| *at == interface).map(|(_, gateway)| *gateway)
+        self.survey
+            .gateways
+            .iter()
+            .filter(move |(at, _)| *at == interface)
+            .map(|(_, gateway)| *gateway)
     }
 
     /// The kernel's neighbours on an interface.
     pub(super) fn neighbours(&self, interface: u32) -> impl Iterator<Item = &Neighbour> {
-        self.survey.neighbours.iter().filter(move |neighbour| neighbour.interface == interface)
+        self.survey
+            .neighbours
+            .iter()
+            .filter(move |neighbour| neighbour.interface == interface)
     }
 }
 
-/// Reads the tables and corrects the rules. `vips` has the index of each interface with the addresses of its VIPs.
-async fn survey(kernel: Kernel, vips: Vec<(u32, Vec<IpAddr>)>, numbers: Range<u32>) -> io::Result<Survey> {
+/// Reads the tables and corrects the rules. `vips` has the index of each interface with the
+/// addresses of its VIPs.
+async fn survey(
+    kernel: Kernel,
+    vips: Vec<(u32, Vec<IpAddr>)>,
+    numbers: Range<u32>,
+) -> io::Result<Survey> {
     let tables = Tables::read().await?;
     let mut needed = BTreeSet::new();
-    for ((interface, vips), table) in vips.iter().zip(numbers.clone()).filter(|((index, _), _)| *index != 0) {
-        needed.append(&mut source_routing::needed(&tables, *interface, vips, table));
+    for ((interface, vips), table) in vips
+        .iter()
+        .zip(numbers.clone())
+        .filter(|((index, _), _)| *index != 0)
+    {
+        needed.append(&mut source_routing::needed(
+            &tables, *interface, vips, table,
+        ));
     }
     let (present, mut batch) = (source_routing::present(&tables, &numbers), Batch::default());
-    needed.difference(&present).for_each(|entry| batch.add_source_routing(*entry));
-    present.difference(&needed).for_each(|entry| batch.remove_source_routing(*entry));
+    needed
+        .difference(&present)
+        .for_each(|entry| batch.add_source_routing(*entry));
+    present
+        .difference(&needed)
+        .for_each(|entry| batch.remove_source_routing(*entry));
     // The tables of the source routing have gateways that the main table has on another interface.
     let copied = needed.iter().filter_map(|entry| match entry {
-        source_routing::Entry::Route { path: source_routing::Path::Gateway(interface, gateway), .. } => {
-            Some((*interface, *gateway))
-        }
+        source_routing::Entry::Route {
+            path: source_routing::Path::Gateway(interface, gateway),
+            ..
+        } => Some((*interface, *gateway)),
         _ => None,
     });
     let paths = tables.routes.iter().flat_map(|route| &route.paths);
-    let gateways =
-        paths.filter_map(|(interface, gateway)| Some((*interface, (*gateway)?))).chain(copied).collect();
+    let gateways = paths
+        .filter_map(|(interface, gateway)| Some((*interface, (*gateway)?)))
+        .chain(copied)
+        .collect();
     let (has_rules, refused) = (!needed.is_empty(), kernel.apply(batch).await);
-    Ok(Survey { gateways, neighbours: tables.neighbours, has_rules, refused })
+    Ok(Survey {
+        gateways,
+        neighbours: tables.neighbours,
+        has_rules,
+        refused,
+    })
 }

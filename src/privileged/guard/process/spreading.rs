@@ -18,7 +18,8 @@ use chinthe_core::{Time, VipId};
 
 /// A check fails after this many rounds without a reply.
 const MISSES: u32 = 4;
-/// Each round sends this many datagrams. At a packet loss of 20 % a check then fails in one of ten million rounds.
+/// Each round sends this many datagrams. At a packet loss of 20 % a check then fails in one of ten
+/// million rounds.
 const DATAGRAMS: usize = 4;
 /// The pauses between the steps of a round.
 const STEP: Duration = Duration::from_millis(50);
@@ -52,7 +53,11 @@ struct Check {
 }
 
 impl Spreading {
-    pub(super) fn new(ports: Vec<SpreadPorts>, rule_lifetime: Duration, tables: &mut Tables) -> Self {
+    pub(super) fn new(
+        ports: Vec<SpreadPorts>,
+        rule_lifetime: Duration,
+        tables: &mut Tables,
+    ) -> Self {
         if ports.is_empty() {
             tables.set(Part::Spreading, None);
         }
@@ -69,7 +74,9 @@ impl Spreading {
     /// `None` for a VIP that only its holder serves.
     pub(super) fn set_shares(&mut self, vip: VipId, shares: Option<Shares>) {
         let vips = self.vips.get_or_insert_default();
-        let Some(shares) = shares else { return drop(vips.remove(&vip)) };
+        let Some(shares) = shares else {
+            return drop(vips.remove(&vip));
+        };
         let check = vips.entry(vip).or_default();
         if shares.holder != check.shares.holder {
             *check = Check::default();
@@ -83,22 +90,34 @@ impl Spreading {
     }
 
     /// Adapts the rules to the shares and the interfaces, and takes the next step of the round.
-    pub(super) fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables, reporter: &Reporter) {
+    pub(super) fn maintain(
+        &mut self,
+        interfaces: &Interfaces,
+        tables: &mut Tables,
+        reporter: &Reporter,
+    ) {
         let Some(checks) = &mut self.vips else { return };
         let name = tables.name(Part::Spreading);
         // A VIP with a route needs only the check, which shows that the tunnel works.
         let vips = interfaces.vips.iter().filter_map(|vip| {
             let link = &interfaces.all[vip.interface].open.as_ref()?.link;
             Some(SpreadVip {
-                shares: Shares { holder: None, ..checks.get(&vip.config.id)?.shares.clone() },
+                shares: Shares {
+                    holder: None,
+                    ..checks.get(&vip.config.id)?.shares.clone()
+                },
                 addresses: vip.config.addresses.clone(),
-                interface: Link { index: link.index, name: link.name.clone(), mac: link.mac },
+                interface: Link {
+                    index: link.index,
+                    name: link.name.clone(),
+                    mac: link.mac,
+                },
             })
         });
         let vips: Vec<SpreadVip> = vips.collect();
         if vips != self.installed {
-            let table =
-                (!vips.is_empty()).then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
+            let table = (!vips.is_empty())
+                .then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
             // The new table has forgotten the replies.
@@ -109,14 +128,24 @@ impl Spreading {
         if self.installed.is_empty() || now() < self.step_at {
             return;
         }
-        let checked = interfaces.vips.iter().filter_map(|vip| Some((vip, *vip.config.addresses.first()?)));
+        let checked = interfaces
+            .vips
+            .iter()
+            .filter_map(|vip| Some((vip, *vip.config.addresses.first()?)));
         self.step_at = now() + STEP;
         match &mut self.step {
             Step::Send => {
-                tables.requests.send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
+                tables
+                    .requests
+                    .send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
                 for (vip, address) in checked {
-                    let Some(check) = checks.get_mut(&vip.config.id) else { continue };
-                    let target = check.shares.holder.zip(interfaces.all[vip.interface].open.as_ref());
+                    let Some(check) = checks.get_mut(&vip.config.id) else {
+                        continue;
+                    };
+                    let target = check
+                        .shares
+                        .holder
+                        .zip(interfaces.all[vip.interface].open.as_ref());
                     check.is_sent = target.is_some();
                     for (holder, open) in std::iter::repeat_n(target, DATAGRAMS).flatten() {
                         // A datagram that can't be sent has no answer either.
@@ -126,7 +155,9 @@ impl Spreading {
                 self.step = Step::Dump;
             }
             Step::Dump => {
-                self.step = Step::Read(spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)));
+                self.step = Step::Read(
+                    spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)),
+                );
             }
             Step::Read([ipv4, ipv6]) => {
                 // The kernel answers in the order of the requests.
@@ -142,7 +173,8 @@ impl Spreading {
                         reporter.add(&Report::Vip(vip.config.id, VipReport::Reached(is_reached)));
                     }
                 }
-                (self.step, self.step_at) = (Step::Send, now() + LEASE_RENEWAL.saturating_sub(STEP * 2));
+                (self.step, self.step_at) =
+                    (Step::Send, now() + LEASE_RENEWAL.saturating_sub(STEP * 2));
             }
         }
     }
@@ -154,7 +186,11 @@ impl Check {
         if !std::mem::take(&mut self.is_sent) {
             return None;
         }
-        self.misses = if is_answered { 0 } else { self.misses.saturating_add(1) };
+        self.misses = if is_answered {
+            0
+        } else {
+            self.misses.saturating_add(1)
+        };
         let is_known = is_answered || self.misses >= MISSES;
         (is_known && self.reported.replace(is_answered) != Some(is_answered)).then_some(is_answered)
     }

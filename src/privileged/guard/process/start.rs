@@ -8,8 +8,8 @@ use std::sync::Arc;
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers,
-    ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel,
+    Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
+    Peers, ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel,
 };
 use crate::guard::address::Kernel;
 use crate::guard::clock::now;
@@ -22,16 +22,24 @@ use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
 pub(in crate::guard) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(socket, scope))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(run(socket, scope))
 }
 
 async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     let reporter = Reporter(Rc::new(Channel::new(socket.try_clone()?)));
     let mut orders = async_socket(Channel::new(socket))?;
-    let Some((config, spare_owner)) = receive_config(&mut orders).await? else { return Ok(()) };
+    let Some((config, spare_owner)) = receive_config(&mut orders).await? else {
+        return Ok(());
+    };
     if let Err(error) = config.check(&scope) {
         let error = format!("the guard refuses its order: {error}");
-        reporter.add(&Report::Refused { error, hint: OUT_OF_SCOPE.into() });
+        reporter.add(&Report::Refused {
+            error,
+            hint: OUT_OF_SCOPE.into(),
+        });
         reporter.send();
         return Ok(());
     }
@@ -43,18 +51,36 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         Part::SharedPorts,
         (!ports.is_empty()).then(|| shared_ports::table(&tables.name(Part::SharedPorts), ports)),
     );
-    tables.set(Part::OwnPackets, Some(own_packets::table(&tables.name(Part::OwnPackets))));
-    let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new);
-    let tunnel = Tunnel::open(&config, &kernel, &mut tables, spare_owner.clone(), reporter.clone()).await;
+    tables.set(
+        Part::OwnPackets,
+        Some(own_packets::table(&tables.name(Part::OwnPackets))),
+    );
+    let spare_owner = spare_owner
+        .and_then(|socket| adopt_socket(socket).ok())
+        .map(Arc::new);
+    let tunnel = Tunnel::open(
+        &config,
+        &kernel,
+        &mut tables,
+        spare_owner.clone(),
+        reporter.clone(),
+    )
+    .await;
     let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
-    let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else { return Ok(()) };
+    let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else {
+        return Ok(());
+    };
     let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());
     let mut process = GuardProcess {
         orders,
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
         leases: Leases::new(&config, reporter.clone()),
-        spreading: Spreading::new(config.spread_ports, config.timing.rule_lifetime(), &mut tables),
+        spreading: Spreading::new(
+            config.spread_ports,
+            config.timing.rule_lifetime(),
+            &mut tables,
+        ),
         tables,
         tunnel,
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
@@ -69,12 +95,16 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     };
     process.carry_out_actions().await;
     if !inherits_holds && !process.has_ended {
-        process.firewall.try_move_rules(process.guard.vips(), &process.interfaces).await;
+        process
+            .firewall
+            .try_move_rules(process.guard.vips(), &process.interfaces)
+            .await;
     }
     process.run(changes).await
 }
 
-/// Waits for the first order, which comes with the socket for the spare tables. `None` if the daemon ends before it.
+/// Waits for the first order, which comes with the socket for the spare tables. `None` if the
+/// daemon ends before it.
 async fn receive_config(
     channel: &mut AsyncFd<Channel>,
 ) -> io::Result<Option<(GuardConfig, Option<OwnedFd>)>> {

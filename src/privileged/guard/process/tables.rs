@@ -1,4 +1,5 @@
-//! The firewall tables that the guard only has to keep in the kernel: those for shared ports, the tunnel, spreading, and its own packets.
+//! The firewall tables that the guard only has to keep in the kernel: those for shared ports, the
+//! tunnel, spreading, and its own packets.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -39,7 +40,10 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
-        let (requests, changes) = (Requests::start("tables", Some(NETFILTER)), watch_changes().ok());
+        let (requests, changes) = (
+            Requests::start("tables", Some(NETFILTER)),
+            watch_changes().ok(),
+        );
         Self {
             instance: TableName::of_instance(instance),
             reporter,
@@ -55,34 +59,52 @@ impl Tables {
 
     /// Installs a table if it has changed. `None` removes it, also one of an earlier guard.
     pub(super) fn set(&mut self, part: Part, content: Option<Batch>) {
-        if self.by_part.get(&part).is_none_or(|table| table.content != content) {
+        if self
+            .by_part
+            .get(&part)
+            .is_none_or(|table| table.content != content)
+        {
             self.install(part, content);
         }
     }
 
-    /// Reports refusals, and installs tables again that another program has changed. `rules_changed`: the kernel has reported changes
-    /// of its firewall rules.
+    /// Reports refusals, and installs tables again that another program has changed.
+    /// `rules_changed`: the kernel has reported changes of its firewall rules.
     pub(super) fn maintain(&mut self, rules_changed: bool) {
         for (part, table) in &mut self.by_part {
-            let Some(reply) = table.installation.as_mut().and_then(PendingReply::take) else { continue };
+            let Some(reply) = table.installation.as_mut().and_then(PendingReply::take) else {
+                continue;
+            };
             table.installation = None;
-            // Most hosts don't need the rules for own packets, and a kernel without `nf_tables` has no fence either.
+            // Most hosts don't need the rules for own packets, and a kernel without `nf_tables` has
+            // no fence either.
             if table.content.is_some() && (*part != Part::OwnPackets || self.changes.is_some()) {
-                let reason = reply.err().map(|error| format!("the rules for {}: {error}", describe(*part).2));
+                let reason = reply
+                    .err()
+                    .map(|error| format!("the rules for {}: {error}", describe(*part).2));
                 self.reporter.add(&Report::Rejected(*part, reason));
             }
         }
-        let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else { return };
+        let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else {
+            return;
+        };
         let parts: Vec<Part> = self.by_part.keys().copied().collect();
         let names: Vec<TableName> = parts.iter().map(|part| self.name(*part)).collect();
         let families = read_changes(changes, &names, &[self.requests.port()]);
-        for part in parts.into_iter().filter(|part| families.contains(&describe(*part).0)) {
+        for part in parts
+            .into_iter()
+            .filter(|part| families.contains(&describe(*part).0))
+        {
             self.install(part, self.by_part[&part].content.clone());
         }
     }
 
     pub(super) async fn remove(&self) {
-        for (part, _) in self.by_part.iter().filter(|(_, table)| table.content.is_some()) {
+        for (part, _) in self
+            .by_part
+            .iter()
+            .filter(|(_, table)| table.content.is_some())
+        {
             let _ = self.requests.send(self.removal(*part)).wait().await;
         }
     }
@@ -92,7 +114,15 @@ impl Tables {
     }
 
     fn install(&mut self, part: Part, content: Option<Batch>) {
-        let request = content.as_ref().map_or_else(|| self.removal(part), Batch::encode);
-        self.by_part.insert(part, Table { content, installation: Some(self.requests.send(request)) });
+        let request = content
+            .as_ref()
+            .map_or_else(|| self.removal(part), Batch::encode);
+        self.by_part.insert(
+            part,
+            Table {
+                content,
+                installation: Some(self.requests.send(request)),
+            },
+        );
     }
 }

@@ -26,10 +26,11 @@ use chinthe_core::guard::{Part, Report};
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The priority of the chains: before those of firewalls.
 const PRIORITY: i32 = -320;
-/// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4. Each IPv6 header takes 20 more.
+/// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4.
+/// Each IPv6 header takes 20 more.
 const SEGMENT_SIZE: u16 = 1410;
-/// The types of `ICMPv6` that the guard's probes need: echo reply (RFC 4443), neighbour solicitation and advertisement
-/// (RFC 4861).
+/// The types of `ICMPv6` that the guard's probes need: echo reply (RFC 4443), neighbour
+/// solicitation and advertisement (RFC 4861).
 const PROBE_TYPES: [u8; 3] = [129, 135, 136];
 /// The addresses from here on are link-local or multicast.
 const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
@@ -41,7 +42,8 @@ pub(super) struct Tunnel {
     spare_owner: Option<Arc<OwnedFd>>,
     /// The addresses of the VIPs with a route.
     vips: Vec<IpAddr>,
-    /// The other nodes. `None` until the daemon has sent them. Meanwhile those of an earlier guard stay.
+    /// The other nodes. `None` until the daemon has sent them. Meanwhile those of an earlier guard
+    /// stay.
     peers: Option<BTreeSet<IpAddr>>,
     /// The number of the interface, and the peers that it has.
     installed: (u32, BTreeSet<IpAddr>),
@@ -59,11 +61,26 @@ impl Tunnel {
         reporter: Reporter,
     ) -> Self {
         let routed = config.vips.iter().filter(|vip| vip.is_routed);
-        let vips: Vec<IpAddr> = routed.flat_map(|vip| vip.addresses.iter().copied()).collect();
-        let mut tunnel =
-            Self { reporter, spare_owner, vips, peers: None, installed: Default::default(), retry_at: None };
-        let link = tunnel.reporter.wait_for(kernel.link(TUNNEL)).await.ok().flatten();
-        let is_own = link.as_ref().is_some_and(|link| link.mac == tunnel_mac(config.address));
+        let vips: Vec<IpAddr> = routed
+            .flat_map(|vip| vip.addresses.iter().copied())
+            .collect();
+        let mut tunnel = Self {
+            reporter,
+            spare_owner,
+            vips,
+            peers: None,
+            installed: Default::default(),
+            retry_at: None,
+        };
+        let link = tunnel
+            .reporter
+            .wait_for(kernel.link(TUNNEL))
+            .await
+            .ok()
+            .flatten();
+        let is_own = link
+            .as_ref()
+            .is_some_and(|link| link.mac == tunnel_mac(config.address));
         let mut batch = Batch::default();
         if !tunnel.vips.is_empty() && !is_own {
             tunnel.replace(config.address, tables, &mut batch);
@@ -84,7 +101,11 @@ impl Tunnel {
         peers: impl Iterator<Item = IpAddr>,
         tables: &mut Tables,
     ) {
-        self.peers = Some(peers.filter(|peer| *peer != node && peer.is_ipv4() == node.is_ipv4()).collect());
+        self.peers = Some(
+            peers
+                .filter(|peer| *peer != node && peer.is_ipv4() == node.is_ipv4())
+                .collect(),
+        );
         if !self.vips.is_empty() {
             self.set_rules(Some(node), tables);
         }
@@ -95,8 +116,13 @@ impl Tunnel {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
         }
-        let interface = interfaces.all.iter().find(|interface| interface.name == TUNNEL);
-        let link = interface.and_then(|interface| interface.open.as_ref()).map(|open| &open.link);
+        let interface = interfaces
+            .all
+            .iter()
+            .find(|interface| interface.name == TUNNEL);
+        let link = interface
+            .and_then(|interface| interface.open.as_ref())
+            .map(|open| &open.link);
         let mut batch = Batch::default();
         // The node's address may have changed, too.
         let Some(link) = link.filter(|link| link.mac == tunnel_mac(interfaces.node)) else {
@@ -106,10 +132,18 @@ impl Tunnel {
         if self.installed.0 != link.index || self.retry_at.is_some() {
             self.installed = (link.index, BTreeSet::new());
         }
-        if let Some(peers) = self.peers.as_ref().filter(|peers| **peers != self.installed.1) {
+        if let Some(peers) = self
+            .peers
+            .as_ref()
+            .filter(|peers| **peers != self.installed.1)
+        {
             let before = std::mem::replace(&mut self.installed.1, peers.clone());
-            before.difference(peers).for_each(|peer| tunnel::remove_peer(&mut batch, link.index, *peer));
-            peers.difference(&before).for_each(|peer| tunnel::add_peer(&mut batch, link.index, *peer));
+            before
+                .difference(peers)
+                .for_each(|peer| tunnel::remove_peer(&mut batch, link.index, *peer));
+            peers
+                .difference(&before)
+                .for_each(|peer| tunnel::add_peer(&mut batch, link.index, *peer));
         }
         if !link.up {
             tunnel::start(&mut batch);
@@ -150,9 +184,16 @@ impl Tunnel {
 
     /// Returns whether the kernel has accepted the changes.
     async fn apply(&mut self, batch: Batch, kernel: &Kernel) -> bool {
-        let refused = self.reporter.wait_for(kernel.apply(batch)).await.into_values().next();
+        let refused = self
+            .reporter
+            .wait_for(kernel.apply(batch))
+            .await
+            .into_values()
+            .next();
         if refused.is_some() != self.retry_at.is_some() {
-            let reason = refused.as_ref().map(|error| format!("the tunnel {TUNNEL}: {error}"));
+            let reason = refused
+                .as_ref()
+                .map(|error| format!("the tunnel {TUNNEL}: {error}"));
             self.reporter.add(&Report::Rejected(Part::Tunnel, reason));
         }
         self.retry_at = refused.map(|_| now() + RETRY_INTERVAL);
@@ -160,8 +201,9 @@ impl Tunnel {
     }
 }
 
-/// Admits only packets from a peer to this node's own address, with a packet for a VIP inside. A stranger can forge a
-/// peer's address, and often reaches the VIP but not the node. Also asks clients for segments that fit the tunnel.
+/// Admits only packets from a peer to this node's own address, with a packet for a VIP inside. A
+/// stranger can forge a peer's address, and often reaches the VIP but not the node. Also asks
+/// clients for segments that fit the tunnel.
 fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
     let mut batch = nf_tables::Batch::rewrite(
         Family::Inet,
@@ -171,38 +213,69 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
     batch.add_chain("outer", "only from another node to this node's own address");
     batch.add_chain("inner", "only packets for a VIP, and IPv6 probes of a VIP");
     batch.add_filter_chain("input", INPUT, PRIORITY, "packets to the tunnel's port");
-    batch.add_filter_chain("prerouting", PREROUTING, PRIORITY, "packets out of the tunnel");
+    batch.add_filter_chain(
+        "prerouting",
+        PREROUTING,
+        PRIORITY,
+        "packets out of the tunnel",
+    );
     batch.add_filter_chain(
         "output",
         OUTPUT,
         PRIORITY,
         "MSS clamping: clients' segments have to fit the tunnel",
     );
-    let to_port =
-        Rule::new().protocol_is(Transport::Udp.number()).destination_port_is(chinthe_wire::tunnel::PORT);
+    let to_port = Rule::new()
+        .protocol_is(Transport::Udp.number())
+        .destination_port_is(chinthe_wire::tunnel::PORT);
     batch.add_rule("input", &to_port.jump("outer"));
     let from_tunnel = Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL));
     batch.add_rule("prerouting", &from_tunnel.jump("inner"));
 
     let own = Version::of(node);
-    batch.add_fixed_set(&own.named("peers"), own.address, own.elements(peers.iter().copied()));
-    let to_node = own.packet().bytes_are(Header::Network, own.destination_offset, &octets(node));
-    batch.add_rule("outer", &own.source(to_node).in_set(&own.named("peers")).accept());
+    batch.add_fixed_set(
+        &own.named("peers"),
+        own.address,
+        own.elements(peers.iter().copied()),
+    );
+    let to_node = own
+        .packet()
+        .bytes_are(Header::Network, own.destination_offset, &octets(node));
+    batch.add_rule(
+        "outer",
+        &own.source(to_node).in_set(&own.named("peers")).accept(),
+    );
     batch.add_rule("outer", &Rule::new().drop());
 
     for version in Version::ALL {
         let set = version.named("vips");
-        batch.add_fixed_set(&set, version.address, version.elements(vips.iter().copied()));
-        batch.add_rule("inner", &version.destination(version.packet()).in_set(&set).accept());
+        batch.add_fixed_set(
+            &set,
+            version.address,
+            version.elements(vips.iter().copied()),
+        );
+        batch.add_rule(
+            "inner",
+            &version.destination(version.packet()).in_set(&set).accept(),
+        );
 
         let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
         let from_vip = version.source(version.packet()).in_set(&set);
         batch.add_rule("output", &from_vip.only_syn().limit_segment_size(size));
     }
     let ipv6 = Version::IPV6;
-    let on_link = ipv6.destination(ipv6.packet()).at_least(&FIRST_LINK_LOCAL.octets()).protocol_is(ipv6.icmp);
+    let on_link = ipv6
+        .destination(ipv6.packet())
+        .at_least(&FIRST_LINK_LOCAL.octets())
+        .protocol_is(ipv6.icmp);
     for kind in PROBE_TYPES {
-        batch.add_rule("inner", &on_link.clone().bytes_are(Header::Transport, 0, &[kind]).accept());
+        batch.add_rule(
+            "inner",
+            &on_link
+                .clone()
+                .bytes_are(Header::Transport, 0, &[kind])
+                .accept(),
+        );
     }
     // Also beacons: the fence needs them to leave, but their source is not the address of a node.
     batch.add_rule("inner", &Rule::new().drop());

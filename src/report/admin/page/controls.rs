@@ -1,4 +1,5 @@
-//! The buttons for operators. They need a script and the token, and are hidden until the operator enters it.
+//! The buttons for operators. They need a script and the token, and are hidden until the operator
+//! enters it.
 
 use maud::{Markup, html};
 
@@ -19,12 +20,18 @@ pub(super) fn state_buttons(kind: &str, name: &str) -> Markup {
 /// The node to which an operator has moved the VIP, and the button to move it.
 pub(super) fn move_button(vip: &Vip, overrides: &OverrideList) -> Markup {
     let elected_as = vip.leader.as_ref().unwrap_or(&vip.name);
-    let preferred = overrides.entries.iter().find_map(|entry| match (&entry.target, &entry.setting) {
-        (OverrideTarget::Vip { vip: name }, OverrideSetting::Holder(Some(node))) if name == elected_as => {
-            Some((node, entry.expires))
-        }
-        _ => None,
-    });
+    let preferred =
+        overrides
+            .entries
+            .iter()
+            .find_map(|entry| match (&entry.target, &entry.setting) {
+                (OverrideTarget::Vip { vip: name }, OverrideSetting::Holder(Some(node)))
+                    if name == elected_as =>
+                {
+                    Some((node, entry.expires))
+                }
+                _ => None,
+            });
     let others: Vec<&str> = vip
         .candidates
         .iter()

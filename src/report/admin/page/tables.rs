@@ -100,7 +100,9 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
     let holds = vip.holder.as_ref() == Some(&member.name);
     // This node is active although another node is the holder.
     let also_holds = member.own && vip.state == VipState::Active && !holds;
-    let base = member.own.then(|| format!("base priority {}", vip.base_priority));
+    let base = member
+        .own
+        .then(|| format!("base priority {}", vip.base_priority));
     html! {
         @match vip.candidates.iter().find(|candidate| candidate.node == member.name) {
             Some(candidate) => {
@@ -119,7 +121,9 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
 /// A service with one row for each backend. Those that need attention come first.
 pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Markup {
     let title = format!("service-{}", service.name);
-    let total = service.connections_total.map(|total| total.saturating_add(service.total_elsewhere));
+    let total = service
+        .connections_total
+        .map(|total| total.saturating_add(service.total_elsewhere));
     if !service.enabled {
         return html! {
             section.service aria-labelledby=(title) {
@@ -130,11 +134,17 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
     let mut backends: Vec<&Backend> = service.backends.iter().collect();
     backends.sort_by_cached_key(|backend| {
         let is_down = backend.health == Verdict::Down && !backend.has_other_role;
-        let is_well = !is_down && !fails_clients(service, backend, status) && !backend.is_disputed();
+        let is_well =
+            !is_down && !fails_clients(service, backend, status) && !backend.is_disputed();
         (is_well, backend.admin == AdminState::Ready)
     });
     let (shown, folded) = backends.split_at(backends.len().min(BACKENDS));
-    let up = |backends: &[&Backend]| backends.iter().filter(|backend| backend.health == Verdict::Up).count();
+    let up = |backends: &[&Backend]| {
+        backends
+            .iter()
+            .filter(|backend| backend.health == Verdict::Up)
+            .count()
+    };
     html! {
         section.service aria-labelledby=(title) {
             div.title {
@@ -169,7 +179,12 @@ fn fails_clients(service: &Service, backend: &Backend, status: &Status) -> bool 
     })
 }
 
-fn backend_table(service: &Service, backends: &[&Backend], status: &Status, now: Timestamp) -> Markup {
+fn backend_table(
+    service: &Service,
+    backends: &[&Backend],
+    status: &Status,
+    now: Timestamp,
+) -> Markup {
     let has_view_columns = status.members.len() <= MAX_VIEW_COLUMNS;
     html! {
         table {
@@ -256,7 +271,13 @@ fn view(backend: &Backend, node: &str) -> Markup {
 
 /// The number of nodes for each health view, and the names of those that differ from the cluster.
 fn view_counts(backend: &Backend) -> Markup {
-    let count = |health| backend.views.values().filter(|view| **view == health).count();
+    let count = |health| {
+        backend
+            .views
+            .values()
+            .filter(|view| **view == health)
+            .count()
+    };
     let differing: Vec<&str> = backend
         .views
         .iter()

@@ -21,7 +21,15 @@ fn render(status: &Status) -> String {
 
 fn render_with(status: &Status, overrides: &OverrideList, events: &[Arc<Event>]) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
-    document(&Page { status, overrides, has_token: true, events, last_event: 7, now }).into_string()
+    document(&Page {
+        status,
+        overrides,
+        has_token: true,
+        events,
+        last_event: 7,
+        now,
+    })
+    .into_string()
 }
 
 #[test]
@@ -29,16 +37,31 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     let mut status = status();
     let page = render(&status);
     assert!(page.contains("<strong>ha1</strong> holds it"), "{page}");
-    assert!(page.contains("on ha1: active for <time datetime=\"2026-11-22T10:00:00Z\""), "{page}");
-    assert!(page.contains(">3 min</time>") && page.contains("No problems"), "{page}");
-    assert!(page.contains("<title>vi_1 on ha1 · myweb</title>"), "{page}");
+    assert!(
+        page.contains("on ha1: active for <time datetime=\"2026-11-22T10:00:00Z\""),
+        "{page}"
+    );
+    assert!(
+        page.contains(">3 min</time>") && page.contains("No problems"),
+        "{page}"
+    );
+    assert!(
+        page.contains("<title>vi_1 on ha1 · myweb</title>"),
+        "{page}"
+    );
     status.vips[0].holder = None;
     let vip = &status.vips[0].clone();
     report(&mut status, [Problem::VipWithoutHolder { vip }]);
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
-    assert!(page.contains(">Clients of <strong>vi_1</strong> are not served."), "{page}");
-    assert!(page.contains("<title>! vi_1 on no node · myweb</title>"), "{page}");
+    assert!(
+        page.contains(">Clients of <strong>vi_1</strong> are not served."),
+        "{page}"
+    );
+    assert!(
+        page.contains("<title>! vi_1 on no node · myweb</title>"),
+        "{page}"
+    );
 }
 
 #[test]
@@ -46,21 +69,34 @@ fn a_service_that_is_not_enabled_has_no_table() {
     let mut status = status();
     status.services[0].enabled = false;
     let page = render(&status);
-    assert!(page.contains("myweb <small>not enabled</small></h2></section>"), "{page}");
+    assert!(
+        page.contains("myweb <small>not enabled</small></h2></section>"),
+        "{page}"
+    );
     assert!(!page.contains("web1"), "{page}");
 }
 
 #[test]
 fn a_failed_backend_comes_first_with_its_time_and_a_long_list_is_folded() {
     let mut status = status();
-    let backend = |n: usize| Backend { name: format!("web{n}"), ..status.services[0].backends[0].clone() };
+    let backend = |n: usize| Backend {
+        name: format!("web{n}"),
+        ..status.services[0].backends[0].clone()
+    };
     let mut backends: Vec<Backend> = (0..50).map(backend).collect();
     (backends[40].health, backends[40].down_since) = (Verdict::Down, Some(status.vips[0].since));
     status.services[0].backends = backends;
     let page = render(&status);
-    let (shown, folded) = page.split_once("<summary>38 more backends, 38 of them up").expect("a folded list");
-    let (before, _) = shown.split_once(">web0<").expect("the first backend of the file");
-    assert!(before.contains(">web40<") && before.contains("down</span> for <time"), "{shown}");
+    let (shown, folded) = page
+        .split_once("<summary>38 more backends, 38 of them up")
+        .expect("a folded list");
+    let (before, _) = shown
+        .split_once(">web0<")
+        .expect("the first backend of the file");
+    assert!(
+        before.contains(">web40<") && before.contains("down</span> for <time"),
+        "{shown}"
+    );
     assert!(folded.contains(">web49<"), "{folded}");
 }
 
@@ -68,19 +104,37 @@ fn a_failed_backend_comes_first_with_its_time_and_a_long_list_is_folded() {
 fn two_holders_of_one_vip_are_a_conflict() {
     let mut status = status();
     status.vips[0].holder = Some("ha2".into());
-    report(&mut status, [Problem::VipConflict { vip: "vi_1", holders: ["ha1", "ha2"].into() }]);
+    report(
+        &mut status,
+        [Problem::VipConflict {
+            vip: "vi_1",
+            holders: ["ha1", "ha2"].into(),
+        }],
+    );
     let page = render(&status);
-    assert!(page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"), "{page}");
+    assert!(
+        page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"),
+        "{page}"
+    );
     assert!(page.contains("several nodes hold"), "{page}");
 }
 
 #[test]
 fn a_health_view_that_differs_from_the_cluster_is_marked() {
     let mut status = status();
-    status.members.push(Member { name: "ha2".into(), own: false, ..status.members[0].clone() });
-    status.services[0].backends[0].views.insert("ha2".into(), Verdict::Down);
+    status.members.push(Member {
+        name: "ha2".into(),
+        own: false,
+        ..status.members[0].clone()
+    });
+    status.services[0].backends[0]
+        .views
+        .insert("ha2".into(), Verdict::Down);
     let page = render(&status);
-    assert!(page.contains("<td class=\"odd\"><span class=\"bad\">down</span></td>"), "{page}");
+    assert!(
+        page.contains("<td class=\"odd\"><span class=\"bad\">down</span></td>"),
+        "{page}"
+    );
     assert!(!page.contains("cluster: up"), "{page}");
     status.services[0].backends[0].health = Verdict::Down;
     assert!(render(&status).contains("cluster: up"));
@@ -98,12 +152,27 @@ fn names_and_values_from_other_nodes_are_escaped() {
     status.services[0].backends[0].name = EVIL.into();
     status.services[0].backends[0].views = BTreeMap::from([(EVIL.to_owned(), Verdict::Up)]);
     let fields = Map::from_iter(
-        [("event", EVIL), ("member", EVIL), ("timestamp", EVIL), ("level", EVIL)]
-            .map(|(key, value)| (key.to_owned(), value.into())),
+        [
+            ("event", EVIL),
+            ("member", EVIL),
+            ("timestamp", EVIL),
+            ("level", EVIL),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.into())),
     );
-    let page = render_with(&status, &OverrideList::default(), &[Arc::new(Event { id: 7, fields })]);
-    assert!(!page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""), "{page}");
-    assert!(page.contains("&lt;img src=x onerror=alert(1)&gt;&quot;"), "{page}");
+    let page = render_with(
+        &status,
+        &OverrideList::default(),
+        &[Arc::new(Event { id: 7, fields })],
+    );
+    assert!(
+        !page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""),
+        "{page}"
+    );
+    assert!(
+        page.contains("&lt;img src=x onerror=alert(1)&gt;&quot;"),
+        "{page}"
+    );
 }
 
 #[test]
@@ -112,10 +181,20 @@ fn an_event_is_a_sentence_and_has_its_fields_on_request() {
         [("event", "vip.moved"), ("vip", "vi_1"), ("to", "ha2")]
             .map(|(key, value)| (key.to_owned(), value.into())),
     );
-    let html = |fields: &Map<_, _>| event(&Event { id: 7, fields: fields.clone() }).into_string();
+    let html = |fields: &Map<_, _>| {
+        event(&Event {
+            id: 7,
+            fields: fields.clone(),
+        })
+        .into_string()
+    };
     let first = html(&fields);
-    let sentence = "<strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
-    assert!(first.contains(sentence) && first.contains("<i>to=</i>ha2"), "{first}");
+    let sentence =
+        "<strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
+    assert!(
+        first.contains(sentence) && first.contains("<i>to=</i>ha2"),
+        "{first}"
+    );
     fields.insert("from".into(), "ha1".into());
     assert!(html(&fields).contains("has moved from <strong>ha1</strong> to"));
 }
@@ -124,7 +203,10 @@ fn an_event_is_a_sentence_and_has_its_fields_on_request() {
 fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
     let mut status = status();
     let page = render(&status);
-    assert!(page.contains("data-nodes=\"\" disabled title=\"no other node can hold it\""), "{page}");
+    assert!(
+        page.contains("data-nodes=\"\" disabled title=\"no other node can hold it\""),
+        "{page}"
+    );
     let candidate = |node: &str, eligible| Candidate {
         node: node.into(),
         effective_priority: 100,
@@ -137,7 +219,10 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         candidate("ha4", true),
     ]);
     let page = render(&status);
-    assert!(page.contains("data-nodes=\"ha2 ha4\" aria-label=\"move vi_1\""), "{page}");
+    assert!(
+        page.contains("data-nodes=\"ha2 ha4\" aria-label=\"move vi_1\""),
+        "{page}"
+    );
     assert!(!page.contains("by an operator"), "{page}");
     let moved = OverrideEntry {
         target: OverrideTarget::Vip { vip: "vi_1".into() },
@@ -146,9 +231,17 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         expires: "2026-11-22T11:00:00Z".parse().ok(),
         by: "ha1".into(),
     };
-    let page = render_with(&status, &OverrideList { entries: vec![moved] }, &[]);
+    let page = render_with(
+        &status,
+        &OverrideList {
+            entries: vec![moved],
+        },
+        &[],
+    );
     assert!(
-        page.contains("moved to <strong>ha2</strong> by an operator, until <time>2026-11-22T11:00:00Z"),
+        page.contains(
+            "moved to <strong>ha2</strong> by an operator, until <time>2026-11-22T11:00:00Z"
+        ),
         "{page}"
     );
     assert!(page.contains("data-nodes=\"ha2 ha4\" data-moved"), "{page}");
@@ -167,7 +260,12 @@ fn the_page_of_a_large_cluster_counts_health_views_and_stays_small() {
     let views: BTreeMap<String, Verdict> = members
         .iter()
         .enumerate()
-        .map(|(n, member)| (member.name.clone(), if n == 3 { Verdict::Down } else { Verdict::Up }))
+        .map(|(n, member)| {
+            (
+                member.name.clone(),
+                if n == 3 { Verdict::Down } else { Verdict::Up },
+            )
+        })
         .collect();
     let backend = |n: usize| Backend {
         name: format!("web{n}"),
@@ -186,15 +284,28 @@ fn the_page_of_a_large_cluster_counts_health_views_and_stays_small() {
         .collect();
     status.members = members;
     let page = render(&status);
-    assert!(page.contains("99 up, 1 down: <span class=\"differs\">node003</span>"), "{page}");
+    assert!(
+        page.contains("99 up, 1 down: <span class=\"differs\">node003</span>"),
+        "{page}"
+    );
     assert!(page.len() < 300_000, "{} bytes", page.len());
 }
 
 #[test]
 fn the_page_complies_with_its_own_content_security_policy() {
     let page = render(&status());
-    for forbidden in ["style=", " onclick=", "<style", "http://", "https://", "javascript:"] {
+    for forbidden in [
+        "style=",
+        " onclick=",
+        "<style",
+        "http://",
+        "https://",
+        "javascript:",
+    ] {
         assert!(!page.contains(forbidden), "{forbidden} in {page}");
     }
-    assert!(!include_str!("page.css").contains("url("), "a style sheet could load other files");
+    assert!(
+        !include_str!("page.css").contains("url("),
+        "a style sheet could load other files"
+    );
 }

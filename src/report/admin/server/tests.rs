@@ -44,7 +44,10 @@ struct TestDaemon {
 
 impl Default for TestDaemon {
     fn default() -> Self {
-        Self { metrics: "metric 1\n".to_owned(), age_ms: 100 }
+        Self {
+            metrics: "metric 1\n".to_owned(),
+            age_ms: 100,
+        }
     }
 }
 
@@ -55,7 +58,10 @@ static STATUS: LazyLock<Status> = LazyLock::new(|| {
         state: status::VipState::Backup,
         ..status.vips[0].clone()
     });
-    status.conditions = vec![("listeners".to_owned(), true), ("health checks".to_owned(), false)];
+    status.conditions = vec![
+        ("listeners".to_owned(), true),
+        ("health checks".to_owned(), false),
+    ];
     status
 });
 
@@ -81,7 +87,11 @@ impl Daemon for TestDaemon {
         overrides::drained("ha1")
     }
 
-    fn set_override(&self, request: OverrideRequest, _operator: String) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(
+        &self,
+        request: OverrideRequest,
+        _operator: String,
+    ) -> oneshot::Receiver<OverrideResult> {
         overrides::set(&request)
     }
 
@@ -104,7 +114,11 @@ impl Daemon for TestDaemon {
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
         let (answer, result) = oneshot::channel();
         let forecast = if changes == "ha1 down" {
-            Ok(status::Vip { name: vip, holder: Some("ha2".to_owned()), ..status::Vip::default() })
+            Ok(status::Vip {
+                name: vip,
+                holder: Some("ha2".to_owned()),
+                ..status::Vip::default()
+            })
         } else {
             Err(format!("there is no `{changes}`"))
         };
@@ -126,8 +140,14 @@ impl Server {
         Self::with(name, limits, TestDaemon::default(), None)
     }
 
-    fn with(name: &str, limits: Limits, daemon: TestDaemon, token: Option<crate::admin::Token>) -> Self {
-        let folder = std::env::temp_dir().join(format!("chinthe-admin-{name}-{}", std::process::id()));
+    fn with(
+        name: &str,
+        limits: Limits,
+        daemon: TestDaemon,
+        token: Option<crate::admin::Token>,
+    ) -> Self {
+        let folder =
+            std::env::temp_dir().join(format!("chinthe-admin-{name}-{}", std::process::id()));
         let socket = folder.join("admin.sock");
         let tcp = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let port = tcp.local_addr().expect("it is bound").port();
@@ -137,10 +157,17 @@ impl Server {
             node: None,
         };
         let events = events::three();
-        let sources = Sources { daemon: Box::new(daemon), events, token, names: HostNames::new(&["x"], "") };
+        let sources = Sources {
+            daemon: Box::new(daemon),
+            events,
+            token,
+            names: HostNames::new(&["x"], ""),
+        };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
             runtime.expect("a runtime").block_on(async {
                 tokio::select! {
                     ended = serve_with_limits(listeners, sources, limits) => panic!("it ended: {ended:?}"),
@@ -148,31 +175,46 @@ impl Server {
                 }
             });
         });
-        Self { port, socket, stop: Some(stop), thread: Some(thread) }
+        Self {
+            port,
+            socket,
+            stop: Some(stop),
+            thread: Some(thread),
+        }
     }
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(("127.0.0.1", self.port)).expect("the server listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
-        stream.set_write_timeout(Some(TIMEOUT)).expect("a valid timeout");
+        stream
+            .set_read_timeout(Some(TIMEOUT))
+            .expect("a valid timeout");
+        stream
+            .set_write_timeout(Some(TIMEOUT))
+            .expect("a valid timeout");
         stream
     }
 
     fn connect_to_socket(&self) -> UnixStream {
         let stream = UnixStream::connect(&self.socket).expect("the server listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
+        stream
+            .set_read_timeout(Some(TIMEOUT))
+            .expect("a valid timeout");
         stream
     }
 
     /// Sends a request over TCP. Returns everything until the server closes the connection.
     fn send(&self, request: &str) -> String {
         let mut stream = self.connect();
-        stream.write_all(request.as_bytes()).expect("the server reads");
+        stream
+            .write_all(request.as_bytes())
+            .expect("the server reads");
         read_all(&mut stream)
     }
 
     fn get(&self, path: &str) -> String {
-        self.send(&format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"))
+        self.send(&format!(
+            "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+        ))
     }
 }
 
@@ -183,7 +225,10 @@ impl Drop for Server {
         let socket_is_gone = !self.socket.exists();
         let _ = std::fs::remove_dir_all(self.socket.parent().expect("it has a folder"));
         if !thread::panicking() {
-            assert!(ended.is_some_and(|ended| ended.is_ok()), "the server panicked");
+            assert!(
+                ended.is_some_and(|ended| ended.is_ok()),
+                "the server panicked"
+            );
             assert!(socket_is_gone, "the socket still exists");
         }
     }
@@ -204,7 +249,10 @@ fn body(reply: &str) -> &str {
 
 /// The status of a reply that must be a problem document.
 fn problem_status(reply: &str) -> u64 {
-    assert!(reply.contains("content-type: application/problem+json\r\n"), "{reply}");
+    assert!(
+        reply.contains("content-type: application/problem+json\r\n"),
+        "{reply}"
+    );
     let problem: serde_json::Value = serde_json::from_str(body(reply)).expect("JSON");
     for field in ["type", "title", "detail"] {
         assert!(problem[field].is_string(), "{reply}");
@@ -226,7 +274,10 @@ fn metrics_are_plain_text_by_default() {
     let server = Server::start("metrics");
     let reply = server.get("/metrics");
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
-    assert!(reply.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"), "{reply}");
+    assert!(
+        reply.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"),
+        "{reply}"
+    );
     assert_eq!(body(&reply), "metric 1\n");
 }
 
@@ -234,10 +285,16 @@ fn metrics_are_plain_text_by_default() {
 fn metrics_are_compressed_for_clients_that_accept_gzip() {
     let server = Server::start("gzip");
     let mut stream = TcpStream::connect(("127.0.0.1", server.port)).expect("the server listens");
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n").expect("it reads");
+    stream
+        .write_all(b"GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n")
+        .expect("it reads");
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply).expect("it replies");
-    let start = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("the header ends") + 4;
+    let start = reply
+        .windows(4)
+        .position(|bytes| bytes == b"\r\n\r\n")
+        .expect("the header ends")
+        + 4;
     assert!(String::from_utf8_lossy(&reply[..start]).contains("content-encoding: gzip\r\n"));
     let text = std::io::read_to_string(flate2::read::GzDecoder::new(&reply[start..]));
     assert_eq!(text.expect("it is gzip"), "metric 1\n");
@@ -249,7 +306,8 @@ fn metrics_are_open_metrics_for_clients_that_prefer_it() {
     let reply = server.send(
         "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAccept: application/openmetrics-text;version=1.0.0,*/*;q=0.1\r\n\r\n",
     );
-    let content_type = "content-type: application/openmetrics-text; version=1.0.0; charset=utf-8\r\n";
+    let content_type =
+        "content-type: application/openmetrics-text; version=1.0.0; charset=utf-8\r\n";
     assert!(reply.contains(content_type), "{reply}");
 }
 
@@ -257,7 +315,10 @@ fn metrics_are_open_metrics_for_clients_that_prefer_it() {
 fn scrape_targets_have_the_format_of_prometheus_sorted_by_name() {
     let server = Server::start("targets");
     let reply = server.get("/api/v1/prometheus/targets");
-    assert!(reply.contains("content-type: application/json\r\n"), "{reply}");
+    assert!(
+        reply.contains("content-type: application/json\r\n"),
+        "{reply}"
+    );
     let json = r#"[{"targets":["[2001:db8::1]:7781"],"labels":{"cluster":"myweb","node":"ha1"}},{"targets":["192.0.2.2:7781"],"labels":{"cluster":"myweb","node":"ha2"}}]"#;
     assert_eq!(body(&reply).trim_end(), json);
 }
@@ -265,8 +326,10 @@ fn scrape_targets_have_the_format_of_prometheus_sorted_by_name() {
 #[test]
 fn the_status_is_the_same_over_tcp_and_the_socket() {
     let server = Server::start("status");
-    let (over_socket, status) = fetch_status(&Target::Socket(server.socket.clone())).expect("a status");
-    let (over_tcp, _) = fetch_status(&Target::Tcp("127.0.0.1".to_owned(), server.port)).expect("a status");
+    let (over_socket, status) =
+        fetch_status(&Target::Socket(server.socket.clone())).expect("a status");
+    let (over_tcp, _) =
+        fetch_status(&Target::Tcp("127.0.0.1".to_owned(), server.port)).expect("a status");
     assert_eq!(over_socket, over_tcp);
     assert_eq!(status.vips[0].holder.as_deref(), Some("ha1"));
 }
@@ -298,21 +361,34 @@ fn readyz_names_the_conditions_that_are_not_met() {
 fn all_health_endpoints_fail_if_the_control_loop_hangs() {
     let healthy = Server::start("runs");
     assert!(healthy.get("/livez").starts_with("HTTP/1.1 200 OK\r\n"));
-    let daemon = TestDaemon { age_ms: 3000, ..TestDaemon::default() };
+    let daemon = TestDaemon {
+        age_ms: 3000,
+        ..TestDaemon::default()
+    };
     let server = Server::with("hangs", Limits::default(), daemon, None);
     for path in ["/livez", "/readyz", "/active?vip=vi_1"] {
         let reply = server.get(path);
         assert_eq!(problem_status(&reply), 503, "{path}");
-        assert!(reply.contains("the control loop of `ha1` has not run for 3 s"), "{path}: {reply}");
+        assert!(
+            reply.contains("the control loop of `ha1` has not run for 3 s"),
+            "{path}: {reply}"
+        );
     }
     let verbose = server.get("/readyz?verbose");
-    assert!(body(&verbose).starts_with("[-] control loop: not ok\n"), "{verbose}");
+    assert!(
+        body(&verbose).starts_with("[-] control loop: not ok\n"),
+        "{verbose}"
+    );
 }
 
 #[test]
 fn active_is_200_on_the_holder_only() {
     let server = Server::start("active");
-    assert!(server.get("/active?vip=vi_1").starts_with("HTTP/1.1 200 OK\r\n"));
+    assert!(
+        server
+            .get("/active?vip=vi_1")
+            .starts_with("HTTP/1.1 200 OK\r\n")
+    );
     assert_eq!(problem_status(&server.get("/active?vip=vi%202")), 503);
     assert_eq!(problem_status(&server.get("/active?vip=vi_3")), 404);
     assert_eq!(problem_status(&server.get("/active")), 400);
@@ -322,8 +398,9 @@ fn active_is_200_on_the_holder_only() {
 fn unknown_paths_wrong_methods_and_unexpected_bodies_are_problems() {
     let server = Server::start("problems");
     assert_eq!(problem_status(&server.get("/metrics/")), 404);
-    let post =
-        server.send("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    let post = server.send(
+        "POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+    );
     assert_eq!(problem_status(&post), 405);
     assert!(post.contains("allow: GET, HEAD\r\n"), "{post}");
     let with_body = "GET /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabc";
@@ -335,15 +412,27 @@ fn unknown_paths_wrong_methods_and_unexpected_bodies_are_problems() {
 #[test]
 fn a_web_page_of_another_host_can_read_nothing_over_tcp() {
     let server = Server::start("rebinding");
-    let request = "GET /api/v1/status HTTP/1.1\r\nHost: rebind.example:7781\r\nConnection: close\r\n\r\n";
+    let request =
+        "GET /api/v1/status HTTP/1.1\r\nHost: rebind.example:7781\r\nConnection: close\r\n\r\n";
     let reply = server.send(request);
     assert_eq!(problem_status(&reply), 421);
-    assert!(reply.contains("use its IP address, or `localhost`, `x`"), "{reply}");
+    assert!(
+        reply.contains("use its IP address, or `localhost`, `x`"),
+        "{reply}"
+    );
     let metrics = server.send(&request.replace("/api/v1/status", "/metrics"));
-    assert!(metrics.starts_with("HTTP/1.1 200 OK\r\n"), "Prometheus may use any name");
+    assert!(
+        metrics.starts_with("HTTP/1.1 200 OK\r\n"),
+        "Prometheus may use any name"
+    );
     let mut stream = server.connect_to_socket();
-    stream.write_all(request.as_bytes()).expect("the server reads");
-    assert!(read_all(&mut stream).starts_with("HTTP/1.1 200 OK\r\n"), "browsers can't use the Unix socket");
+    stream
+        .write_all(request.as_bytes())
+        .expect("the server reads");
+    assert!(
+        read_all(&mut stream).starts_with("HTTP/1.1 200 OK\r\n"),
+        "browsers can't use the Unix socket"
+    );
 }
 
 #[test]
@@ -352,18 +441,26 @@ fn one_connection_serves_several_requests() {
     let mut stream = server.connect_to_socket();
     let requests = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2)
         + "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    stream.write_all(requests.as_bytes()).expect("the server reads");
+    stream
+        .write_all(requests.as_bytes())
+        .expect("the server reads");
     assert_eq!(read_all(&mut stream).matches("metric 1\n").count(), 3);
 }
 
 #[test]
 fn invalid_requests_are_refused_and_the_next_client_is_served() {
     let server = Server::start("garbage");
-    for garbage in
-        ["\0\u{1}\u{2}\r\n\r\n", "GET\r\n\r\n", "GET / HTTP/9.9\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
-    {
+    for garbage in [
+        "\0\u{1}\u{2}\r\n\r\n",
+        "GET\r\n\r\n",
+        "GET / HTTP/9.9\r\n\r\n",
+        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    ] {
         let reply = server.send(garbage);
-        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 400 "), "{garbage:?}: {reply}");
+        assert!(
+            reply.is_empty() || reply.starts_with("HTTP/1.1 400 "),
+            "{garbage:?}: {reply}"
+        );
     }
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
 }
@@ -371,19 +468,28 @@ fn invalid_requests_are_refused_and_the_next_client_is_served() {
 #[test]
 fn a_head_that_is_too_large_is_refused() {
     let server = Server::start("huge");
-    for head in ["X: y\r\n".repeat(MAX_HEADERS + 1), format!("X: {}\r\n", "y".repeat(2 * MAX_HEAD))] {
+    for head in [
+        "X: y\r\n".repeat(MAX_HEADERS + 1),
+        format!("X: {}\r\n", "y".repeat(2 * MAX_HEAD)),
+    ] {
         let mut stream = server.connect();
         // The server may close the connection before it has read everything.
         let _ = stream.write_all(format!("GET /metrics HTTP/1.1\r\n{head}\r\n").as_bytes());
         let reply = read_all(&mut stream);
-        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 431 "), "{reply}");
+        assert!(
+            reply.is_empty() || reply.starts_with("HTTP/1.1 431 "),
+            "{reply}"
+        );
     }
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
 }
 
 /// Short, for tests of clients that stop.
 fn short_timeout() -> Limits {
-    Limits { idle_timeout: Duration::from_millis(50), ..Limits::default() }
+    Limits {
+        idle_timeout: Duration::from_millis(50),
+        ..Limits::default()
+    }
 }
 
 #[test]
@@ -402,10 +508,15 @@ fn a_client_that_never_completes_its_request_is_disconnected() {
 fn a_client_that_does_not_read_its_reply_is_disconnected() {
     // More than the buffers of the sockets can take.
     const REPLY: usize = 64 << 20;
-    let daemon = TestDaemon { metrics: "x".repeat(REPLY), ..TestDaemon::default() };
+    let daemon = TestDaemon {
+        metrics: "x".repeat(REPLY),
+        ..TestDaemon::default()
+    };
     let server = Server::with("stuck", short_timeout(), daemon, None);
     let mut stream = server.connect_to_socket();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").expect("the server reads");
+    stream
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+        .expect("the server reads");
     let mut start = [0; 64];
     stream.read_exact(&mut start).expect("the reply has begun");
     wait_until_closed(&stream);
@@ -416,13 +527,26 @@ fn a_client_that_does_not_read_its_reply_is_disconnected() {
 fn wait_until_closed(stream: &impl AsFd) {
     use rustix::event::{PollFd, PollFlags, poll};
     let mut fds = [PollFd::new(stream, PollFlags::RDHUP)];
-    let timeout = rustix::time::Timespec { tv_sec: 20, tv_nsec: 0 };
-    assert_eq!(poll(&mut fds, Some(&timeout)).expect("poll"), 1, "it is still open");
+    let timeout = rustix::time::Timespec {
+        tv_sec: 20,
+        tv_nsec: 0,
+    };
+    assert_eq!(
+        poll(&mut fds, Some(&timeout)).expect("poll"),
+        1,
+        "it is still open"
+    );
 }
 
 #[test]
 fn a_new_connection_replaces_the_idlest_one_when_there_are_too_many() {
-    let server = Server::with_limits("crowd", Limits { connections: 4, ..Limits::default() });
+    let server = Server::with_limits(
+        "crowd",
+        Limits {
+            connections: 4,
+            ..Limits::default()
+        },
+    );
     let crowd: Vec<TcpStream> = (0..8).map(|_| server.connect()).collect();
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
     wait_until_closed(&crowd[0]);

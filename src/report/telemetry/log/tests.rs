@@ -16,7 +16,10 @@ struct Memory(Arc<Mutex<Vec<u8>>>);
 
 impl io::Write for Memory {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().expect("no panic while held").extend_from_slice(bytes);
+        self.0
+            .lock()
+            .expect("no panic while held")
+            .extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -26,7 +29,11 @@ impl io::Write for Memory {
 }
 
 fn lines(format: Format, lines: NonBlocking) -> LineWriter {
-    LineWriter { format, colour: false, lines }
+    LineWriter {
+        format,
+        colour: false,
+        lines,
+    }
 }
 
 /// The log and the event stream of `action`.
@@ -57,7 +64,9 @@ fn transition(phases: Option<Phases>) -> Transition {
 #[test]
 fn spans_are_exported_once_a_collector_is_set_whatever_the_log_level_is() {
     let (sender, finished) = std::sync::mpsc::channel();
-    let provider = SdkTracerProvider::builder().with_simple_exporter(ChannelExporter(sender)).build();
+    let provider = SdkTracerProvider::builder()
+        .with_simple_exporter(ChannelExporter(sender))
+        .build();
     let tracing = Tracing::new(provider, "myweb", "ha1");
     let (writer, _guard) = background_writer(io::sink());
     let (layer, _events) = LogLayer::new(EnvFilter::new("error"), lines(Format::Text, writer));
@@ -69,7 +78,9 @@ fn spans_are_exported_once_a_collector_is_set_whatever_the_log_level_is() {
     };
     tracing::subscriber::with_default(subscriber, || {
         make("early");
-        spans.modify(|spans| *spans = Some(tracing.layer())).expect("the subscriber is there");
+        spans
+            .modify(|spans| *spans = Some(tracing.layer()))
+            .expect("the subscriber is there");
         make("foreign");
         make("own");
         make("own");
@@ -90,7 +101,8 @@ fn a_transition_is_one_line_of_json_with_its_fields() {
         tracing::debug!("below the level");
     });
     assert_eq!(text.lines().count(), 1, "{text}");
-    let json: serde_json::Map<String, serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    let json: serde_json::Map<String, serde_json::Value> =
+        serde_json::from_str(&text).expect("JSON");
     for (field, value) in [
         ("event", "vip.acquired".into()),
         ("level", "INFO".into()),
@@ -107,14 +119,25 @@ fn a_transition_is_one_line_of_json_with_its_fields() {
         assert_eq!(json[field], value, "{field} in {text}");
     }
     let timestamp = json["timestamp"].as_str().expect("a timestamp");
-    assert!(timestamp.ends_with('Z') && timestamp.parse::<jiff::Timestamp>().is_ok(), "{timestamp}");
-    let [record] = &events[..] else { panic!("{events:?}") };
-    assert_eq!(record.document(), json, "the event stream and the log have the same fields");
+    assert!(
+        timestamp.ends_with('Z') && timestamp.parse::<jiff::Timestamp>().is_ok(),
+        "{timestamp}"
+    );
+    let [record] = &events[..] else {
+        panic!("{events:?}")
+    };
+    assert_eq!(
+        record.document(),
+        json,
+        "the event stream and the log have the same fields"
+    );
 }
 
 #[test]
 fn a_transition_without_phases_has_no_such_fields() {
-    let (text, _) = log_of(Format::Text, "info", || Event::of_transition("vi_1", &transition(None)).emit());
+    let (text, _) = log_of(Format::Text, "info", || {
+        Event::of_transition("vi_1", &transition(None)).emit()
+    });
     assert!(
         text.ends_with(
             "INFO This node holds vi_1 (cause: holder silent). vip.acquired vip=\"vi_1\" from=\"backup\" to=\"active\" cause=\"holder_silent\" priority=102 term=4\n"
@@ -131,7 +154,10 @@ fn the_event_stream_has_events_that_the_log_level_hides() {
         Event::WorkerStuck {}.emit();
     });
     assert_eq!(text.lines().count(), 1, "{text}");
-    assert!(text.contains("ERROR A worker of the proxy hangs. worker.stuck"), "{text}");
+    assert!(
+        text.contains("ERROR A worker of the proxy hangs. worker.stuck"),
+        "{text}"
+    );
     assert_eq!(events.len(), 2, "{events:?}");
 }
 
@@ -146,24 +172,45 @@ fn a_blocked_reader_does_not_block_the_log_and_dropped_lines_are_counted() {
     tracing::subscriber::with_default(Registry::default().with(layer), || {
         // The writer may have taken one line out of the queue.
         for more in 0..QUEUE_LINES as u64 + 10 {
-            Event::ServiceNoBackend { service: "myweb", more }.emit();
+            Event::ServiceNoBackend {
+                service: "myweb",
+                more,
+            }
+            .emit();
         }
     });
     assert!(dropped.lines() >= 9, "{dropped:?}");
     assert_eq!(dropped.events(), (QUEUE_LINES + 10 - QUEUE_EVENTS) as u64);
     drop(lock);
     drop((guard, events));
-    assert!(!blocked.lock().expect("no panic while held").is_empty(), "the other lines are written");
+    assert!(
+        !blocked.lock().expect("no panic while held").is_empty(),
+        "the other lines are written"
+    );
 }
 
 #[test]
 fn an_event_has_the_name_level_and_fields_of_its_description() {
     let (_, events) = log_of(Format::Text, "off", || {
-        Event::VipConflict { vip: "vi_1", source: "arp", by: "02:00:00:00:00:01", more: 2 }.emit();
+        Event::VipConflict {
+            vip: "vi_1",
+            source: "arp",
+            by: "02:00:00:00:00:01",
+            more: 2,
+        }
+        .emit();
     });
-    let [record] = &events[..] else { panic!("{events:?}") };
-    let kind = VOCABULARY.iter().find(|kind| kind.name == "vip.conflict").expect("the event exists");
-    assert_eq!((&record.text, record.level), (&Text::Event(kind.name.into()), kind.level));
+    let [record] = &events[..] else {
+        panic!("{events:?}")
+    };
+    let kind = VOCABULARY
+        .iter()
+        .find(|kind| kind.name == "vip.conflict")
+        .expect("the event exists");
+    assert_eq!(
+        (&record.text, record.level),
+        (&Text::Event(kind.name.into()), kind.level)
+    );
     assert_eq!(record.fields.keys().collect::<Vec<_>>(), kind.fields);
 }
 
@@ -171,10 +218,24 @@ fn an_event_has_the_name_level_and_fields_of_its_description() {
 fn every_event_has_a_unique_name_of_noun_and_verb() {
     for (index, kind) in VOCABULARY.iter().enumerate() {
         let parts: Vec<&str> = kind.name.split('.').collect();
-        assert!(parts.len() == 2 && parts.iter().all(|part| !part.is_empty()), "{}", kind.name);
-        assert!(VOCABULARY[..index].iter().all(|other| other.name != kind.name), "{}", kind.name);
+        assert!(
+            parts.len() == 2 && parts.iter().all(|part| !part.is_empty()),
+            "{}",
+            kind.name
+        );
+        assert!(
+            VOCABULARY[..index]
+                .iter()
+                .all(|other| other.name != kind.name),
+            "{}",
+            kind.name
+        );
         for reserved in ["id", "timestamp", "level", "event", "message"] {
-            assert!(!kind.fields.contains(&reserved), "{}: {reserved}", kind.name);
+            assert!(
+                !kind.fields.contains(&reserved),
+                "{}: {reserved}",
+                kind.name
+            );
         }
     }
 }
@@ -182,7 +243,10 @@ fn every_event_has_a_unique_name_of_noun_and_verb() {
 #[test]
 fn every_format_is_parsed_from_its_name() {
     assert_eq!("json".parse(), Ok(Format::Json));
-    assert_eq!("xml".parse::<Format>().unwrap_err().message, "`xml` is not a log format");
+    assert_eq!(
+        "xml".parse::<Format>().unwrap_err().message,
+        "`xml` is not a log format"
+    );
     for word in <Format as strum::VariantNames>::VARIANTS {
         assert!(word.parse::<Format>().is_ok(), "{word}");
     }
@@ -190,7 +254,9 @@ fn every_format_is_parsed_from_its_name() {
 
 #[test]
 fn a_level_for_a_part_of_chinthe_applies_to_its_code() {
-    let filter = EnvFilter::new(with_crate_names("error,chinthe::peers=trace,chinthe::telemetry=debug"));
+    let filter = EnvFilter::new(with_crate_names(
+        "error,chinthe::peers=trace,chinthe::telemetry=debug",
+    ));
     let subscriber = Registry::default().with(filter);
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::enabled!(target: "chinthe_peers::gossip", tracing::Level::TRACE));

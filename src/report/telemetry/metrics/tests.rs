@@ -34,30 +34,51 @@ impl Scrape {
                 let (name, kind) = kind.split_once(' ').expect("a type");
                 assert!(scrape.helps.contains(name), "no help before {line}");
                 assert_eq!(name.ends_with("_total"), kind == "counter", "{line}");
-                assert!(scrape.kinds.insert(name.to_owned(), kind.to_owned()).is_none(), "twice: {line}");
+                assert!(
+                    scrape
+                        .kinds
+                        .insert(name.to_owned(), kind.to_owned())
+                        .is_none(),
+                    "twice: {line}"
+                );
                 name.clone_into(&mut family);
             } else {
                 let (series, value) = line.rsplit_once(' ').expect("a value");
                 let name = series.split('{').next().expect("a name");
                 let own = match scrape.kinds[&family].as_str() {
-                    "histogram" => ["_bucket", "_sum", "_count"].map(|end| format!("{family}{end}")).to_vec(),
+                    "histogram" => ["_bucket", "_sum", "_count"]
+                        .map(|end| format!("{family}{end}"))
+                        .to_vec(),
                     _ => vec![family.clone()],
                 };
-                assert!(own.iter().any(|own| own == name), "`{name}` stands under `{family}`");
+                assert!(
+                    own.iter().any(|own| own == name),
+                    "`{name}` stands under `{family}`"
+                );
                 let value = value.parse().expect("a number");
-                assert!(scrape.series.insert(series.to_owned(), value).is_none(), "twice: {series}");
+                assert!(
+                    scrape.series.insert(series.to_owned(), value).is_none(),
+                    "twice: {series}"
+                );
             }
         }
         scrape
     }
 
     fn value(&self, series: &str) -> f64 {
-        *self.series.get(series).unwrap_or_else(|| panic!("no {series}"))
+        *self
+            .series
+            .get(series)
+            .unwrap_or_else(|| panic!("no {series}"))
     }
 
     fn of(&self, name: &str) -> Vec<&str> {
         let with_labels = format!("{name}{{");
-        self.series.keys().map(String::as_str).filter(|s| s.starts_with(&with_labels) || *s == name).collect()
+        self.series
+            .keys()
+            .map(String::as_str)
+            .filter(|s| s.starts_with(&with_labels) || *s == name)
+            .collect()
     }
 }
 
@@ -94,7 +115,9 @@ address = "192.0.2.12:80"
 "#;
 
 fn config(text: &str) -> Config {
-    config::parse(text, "test.toml").unwrap_or_else(|problems| panic!("{problems}")).0
+    config::parse(text, "test.toml")
+        .unwrap_or_else(|problems| panic!("{problems}"))
+        .0
 }
 
 fn metrics() -> Metrics {
@@ -103,13 +126,24 @@ fn metrics() -> Metrics {
 
 /// The metrics with these options of `[metrics]`.
 fn metrics_with(options: &str) -> Metrics {
-    Metrics::new(&config(&format!("{CONFIG}\n[metrics]\n{options}\n")), "5f2c")
+    Metrics::new(
+        &config(&format!("{CONFIG}\n[metrics]\n{options}\n")),
+        "5f2c",
+    )
 }
 
-const BOUNDS: &[Duration] = &[Duration::from_micros(500), Duration::from_secs(1), Duration::from_secs(3600)];
+const BOUNDS: &[Duration] = &[
+    Duration::from_micros(500),
+    Duration::from_secs(1),
+    Duration::from_secs(3600),
+];
 
 fn durations(buckets: [u64; 4], sum: Duration) -> Durations {
-    Durations { bounds: BOUNDS, buckets: buckets.to_vec(), sum }
+    Durations {
+        bounds: BOUNDS,
+        buckets: buckets.to_vec(),
+        sum,
+    }
 }
 
 /// The status of a node that has just started with [`CONFIG`].
@@ -154,7 +188,11 @@ fn status() -> Status {
         problems: problems.into(),
         vips: vec![vip("vi_1"), vip("vi_2")],
         services: vec![service],
-        checks: vec![Check { name: "chk_disk".to_owned(), health: Verdict::Unknown, reason: None }],
+        checks: vec![Check {
+            name: "chk_disk".to_owned(),
+            health: Verdict::Unknown,
+            reason: None,
+        }],
         ..Status::default()
     }
 }
@@ -179,7 +217,9 @@ fn scrape(metrics: &Metrics, status: &Status) -> Scrape {
 }
 
 fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m BackendCounters {
-    metrics.backend(backend_id("myweb", name)).expect("it is configured")
+    metrics
+        .backend(backend_id("myweb", name))
+        .expect("it is configured")
 }
 
 fn trace() -> FailoverTrace {
@@ -203,7 +243,11 @@ const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-const PHASES: Phases = Phases { detect: ms(150), elect: ms(25), assign: ms(2) };
+const PHASES: Phases = Phases {
+    detect: ms(150),
+    elect: ms(25),
+    assign: ms(2),
+};
 
 #[test]
 fn every_documented_family_is_there_with_its_type() {
@@ -213,7 +257,10 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_config_info", "gauge"),
         ("chinthe_config_reloads_total", "counter"),
         ("chinthe_config_last_reload_successful", "gauge"),
-        ("chinthe_config_last_reload_success_timestamp_seconds", "gauge"),
+        (
+            "chinthe_config_last_reload_success_timestamp_seconds",
+            "gauge",
+        ),
         ("chinthe_ready", "gauge"),
         ("chinthe_problems", "gauge"),
         ("chinthe_node_admin_state", "gauge"),
@@ -286,10 +333,21 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_peer_messages_rejected_total", "counter"),
     ];
     for (name, kind) in expected {
-        assert_eq!(scrape.kinds.get(name).map(String::as_str), Some(kind), "{name}");
+        assert_eq!(
+            scrape.kinds.get(name).map(String::as_str),
+            Some(kind),
+            "{name}"
+        );
     }
-    let others = scrape.kinds.keys().filter(|name| !expected.iter().any(|(known, _)| known == name));
-    assert!(others.clone().all(|name| name.starts_with("process_")), "{:?}", others.collect::<Vec<_>>());
+    let others = scrape
+        .kinds
+        .keys()
+        .filter(|name| !expected.iter().any(|(known, _)| known == name));
+    assert!(
+        others.clone().all(|name| name.starts_with("process_")),
+        "{:?}",
+        others.collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -309,7 +367,10 @@ fn every_series_exists_from_the_start_at_zero() {
         ("chinthe_backend_connect_failures_total", 2 * 5),
         ("chinthe_backend_bytes_total", 2 * 2),
         ("chinthe_service_connections_rejected_total", 4),
-        ("chinthe_service_connect_duration_seconds_bucket", BOUNDS.len() + 1),
+        (
+            "chinthe_service_connect_duration_seconds_bucket",
+            BOUNDS.len() + 1,
+        ),
         ("chinthe_peer_messages_total", 4 * 2),
         ("chinthe_peer_messages_rejected_total", 4 * 16),
         ("chinthe_member_transitions_total", 4),
@@ -321,8 +382,8 @@ fn every_series_exists_from_the_start_at_zero() {
     ] {
         assert_eq!(scrape.of(name).len(), series, "{name}");
     }
-    // No operator has set a state, so the node is ready. No backend has been checked. The configuration was loaded and
-    // the backends' verdicts began when the daemon started.
+    // No operator has set a state, so the node is ready. No backend has been checked. The
+    // configuration was loaded and the backends' verdicts began when the daemon started.
     let already = [
         "chinthe_build_info",
         "chinthe_node_info{role=\"member\"}",
@@ -356,7 +417,14 @@ fn a_series_that_should_not_occur_appears_with_its_first_count() {
     let shown = || series.map(|series| scrape(&metrics, &status()).series.contains_key(series));
     assert_eq!(shown(), [false; 2]);
     backend_of(&metrics, "web1").count_check(Err("status"));
-    metrics.transition("vi_1", &Transition { cause: Cause::Shutdown, ..transition(None) }, trace());
+    metrics.transition(
+        "vi_1",
+        &Transition {
+            cause: Cause::Shutdown,
+            ..transition(None)
+        },
+        trace(),
+    );
     assert_eq!(shown(), [true; 2]);
 }
 
@@ -365,7 +433,9 @@ fn a_service_that_is_not_proxied_tcp_has_no_series_of_replies_and_endings() {
     let mut status = status();
     let count = |status: &Status| {
         let series = scrape(&metrics(), status).series.into_keys();
-        series.filter(|name| name.contains("first_byte") || name.contains("connections_closed")).count()
+        series
+            .filter(|name| name.contains("first_byte") || name.contains("connections_closed"))
+            .count()
     };
     assert!(count(&status) > 0);
     status.services[0].is_relayed = false;
@@ -394,24 +464,69 @@ fn what_the_driver_reports_is_counted() {
     let counters = &metrics.counters;
     counters.vip_conflicts.with(["vi_1", "arp"]).inc();
     counters.gossip_convergence.with([]).observe(0.02);
-    counters.peer_messages_rejected.with(["gossip", "busy"]).inc_by(2000);
+    counters
+        .peer_messages_rejected
+        .with(["gossip", "busy"])
+        .inc_by(2000);
     counters.driver_lateness.with([]).observe(0.02);
     let scrape = scrape(&metrics, &status());
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
-    is(r#"chinthe_vip_transitions_total{vip="vi_2",to="active",cause="holder_silent"}"#, 1.0);
-    is(r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="detect",le="0.1"}"#, 0.0);
-    is(r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="detect",le="0.2"}"#, 1.0);
-    is(r#"chinthe_failover_duration_seconds_sum{vip="vi_2",phase="total"}"#, 0.178);
-    is(r#"chinthe_failover_duration_seconds_count{vip="vi_2",phase="assign"}"#, 1.0);
-    is(r#"chinthe_failover_duration_seconds_count{vip="vi_1",phase="announce"}"#, 0.0);
-    is(r#"chinthe_vip_conflicts_total{vip="vi_1",source="arp"}"#, 1.0);
-    is(r#"chinthe_gossip_convergence_seconds_bucket{le="0.01"}"#, 0.0);
-    is(r#"chinthe_gossip_convergence_seconds_bucket{le="0.025"}"#, 1.0);
-    is(r#"chinthe_peer_messages_rejected_total{channel="gossip",reason="busy"}"#, 2000.0);
-    is(r#"chinthe_backend_transitions_total{service="myweb",backend="web2",to="down"}"#, 1.0);
-    is(r#"chinthe_backend_check_duration_seconds{service="myweb",backend="web2"}"#, 0.003);
-    is(r#"chinthe_backend_checks_total{service="myweb",backend="web2",result="success"}"#, 1.0);
-    is(r#"chinthe_backend_checks_total{service="myweb",backend="web2",result="timeout"}"#, 1.0);
+    is(
+        r#"chinthe_vip_transitions_total{vip="vi_2",to="active",cause="holder_silent"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="detect",le="0.1"}"#,
+        0.0,
+    );
+    is(
+        r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="detect",le="0.2"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_failover_duration_seconds_sum{vip="vi_2",phase="total"}"#,
+        0.178,
+    );
+    is(
+        r#"chinthe_failover_duration_seconds_count{vip="vi_2",phase="assign"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_failover_duration_seconds_count{vip="vi_1",phase="announce"}"#,
+        0.0,
+    );
+    is(
+        r#"chinthe_vip_conflicts_total{vip="vi_1",source="arp"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_gossip_convergence_seconds_bucket{le="0.01"}"#,
+        0.0,
+    );
+    is(
+        r#"chinthe_gossip_convergence_seconds_bucket{le="0.025"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_peer_messages_rejected_total{channel="gossip",reason="busy"}"#,
+        2000.0,
+    );
+    is(
+        r#"chinthe_backend_transitions_total{service="myweb",backend="web2",to="down"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_backend_check_duration_seconds{service="myweb",backend="web2"}"#,
+        0.003,
+    );
+    is(
+        r#"chinthe_backend_checks_total{service="myweb",backend="web2",result="success"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_backend_checks_total{service="myweb",backend="web2",result="timeout"}"#,
+        1.0,
+    );
     is(r#"chinthe_driver_lateness_seconds_bucket{le="0.015"}"#, 0.0);
     is(r#"chinthe_driver_lateness_seconds_bucket{le="0.05"}"#, 1.0);
 }
@@ -420,13 +535,17 @@ fn what_the_driver_reports_is_counted() {
 fn downtime_grows_while_a_backend_is_down() {
     let metrics = metrics();
     let downtime = |backend: &str| {
-        let series =
-            format!("chinthe_backend_downtime_seconds_total{{service=\"myweb\",backend=\"{backend}\"}}");
+        let series = format!(
+            "chinthe_backend_downtime_seconds_total{{service=\"myweb\",backend=\"{backend}\"}}"
+        );
         scrape(&metrics, &status()).value(&series)
     };
     let next_above = |seconds: f64| {
         let scrapes = (0..1_000_000).map(|_| downtime("web2"));
-        scrapes.into_iter().find(|downtime| *downtime > seconds).expect("the downtime grows")
+        scrapes
+            .into_iter()
+            .find(|downtime| *downtime > seconds)
+            .expect("the downtime grows")
     };
     backend_of(&metrics, "web2").count_transition(Verdict::Down);
     let first = next_above(0.0);
@@ -434,14 +553,20 @@ fn downtime_grows_while_a_backend_is_down() {
     backend_of(&metrics, "web2").count_transition(Verdict::Up);
     let end = downtime("web2");
     assert!(end >= second, "{second} {end}");
-    assert_eq!((downtime("web2").to_bits(), downtime("web1")), (end.to_bits(), 0.0));
+    assert_eq!(
+        (downtime("web2").to_bits(), downtime("web1")),
+        (end.to_bits(), 0.0)
+    );
 }
 
 #[test]
 #[expect(clippy::float_cmp, reason = "small whole numbers are exact")]
 fn a_service_without_a_limit_shows_that_of_the_proxy() {
     let mut status = status();
-    status.proxy = ProxyTraffic { connections_limit: 9744, ..ProxyTraffic::default() };
+    status.proxy = ProxyTraffic {
+        connections_limit: 9744,
+        ..ProxyTraffic::default()
+    };
     for (limit, shown) in [(Some(100), 100.0), (None, 9744.0)] {
         status.services[0].connections_limit = limit;
         let series = "chinthe_service_connections_limit{service=\"myweb\"}";
@@ -452,8 +577,14 @@ fn a_service_without_a_limit_shows_that_of_the_proxy() {
 #[test]
 fn a_witness_has_the_role_witness() {
     let mut status = status();
-    status.members = vec![Member { witness: true, ..member("ha1", MemberState::Alive) }];
-    assert_eq!(scrape(&metrics(), &status).of("chinthe_node_info"), ["chinthe_node_info{role=\"witness\"}"]);
+    status.members = vec![Member {
+        witness: true,
+        ..member("ha1", MemberState::Alive)
+    }];
+    assert_eq!(
+        scrape(&metrics(), &status).of("chinthe_node_info"),
+        ["chinthe_node_info{role=\"witness\"}"]
+    );
 }
 
 #[test]
@@ -468,7 +599,11 @@ fn the_status_is_shown_as_it_is() {
         log_lines_dropped: 7,
         events_dropped: 3,
     };
-    status.majority = Some(Majority { expected_nodes: 3, needed: 2, present: 3 });
+    status.majority = Some(Majority {
+        expected_nodes: 3,
+        needed: 2,
+        present: 3,
+    });
     status.members = vec![
         member("ha1", MemberState::Alive),
         Member {
@@ -481,8 +616,15 @@ fn the_status_is_shown_as_it_is() {
     vip.state = VipState::Active;
     vip.holder = Some("ha1".to_owned());
     vip.effective_priority = 103;
-    vip.tracks = vec![Track { kind: "check", name: "haproxy".to_owned(), weight: -2 }];
-    vip.grants = Some(Grants { granted_by: vec!["ha1".to_owned(), "ha2".to_owned()], promised_to: None });
+    vip.tracks = vec![Track {
+        kind: "check",
+        name: "haproxy".to_owned(),
+        weight: -2,
+    }];
+    vip.grants = Some(Grants {
+        granted_by: vec!["ha1".to_owned(), "ha2".to_owned()],
+        promised_to: None,
+    });
     let service = &mut status.services[0];
     service.traffic = ServiceTraffic {
         rejected: vec![("no_backend", 3), ("resources", 0)],
@@ -493,9 +635,13 @@ fn the_status_is_shown_as_it_is() {
         ..ServiceTraffic::default()
     };
     service.backends[0].admin = AdminState::Drain;
-    service.backends[0].views = [("ha1", Verdict::Up), ("ha2", Verdict::Up), ("ha3", Verdict::Down)]
-        .map(|(n, v)| (n.into(), v))
-        .into();
+    service.backends[0].views = [
+        ("ha1", Verdict::Up),
+        ("ha2", Verdict::Up),
+        ("ha3", Verdict::Down),
+    ]
+    .map(|(n, v)| (n.into(), v))
+    .into();
     let scrape = scrape(&metrics(), &status);
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is("chinthe_ready", 1.0);
@@ -503,37 +649,96 @@ fn the_status_is_shown_as_it_is() {
     is("chinthe_events_dropped_total", 3.0);
     is(r#"chinthe_cluster_members{state="alive"}"#, 2.0);
     is(r#"chinthe_cluster_members{state="suspect"}"#, 0.0);
-    is(r#"chinthe_vip_priority{vip="vi_1",kind="effective"}"#, 103.0);
-    is(r#"chinthe_vip_track_weight{vip="vi_1",kind="check",tracked="haproxy"}"#, -2.0);
+    is(
+        r#"chinthe_vip_priority{vip="vi_1",kind="effective"}"#,
+        103.0,
+    );
+    is(
+        r#"chinthe_vip_track_weight{vip="vi_1",kind="check",tracked="haproxy"}"#,
+        -2.0,
+    );
     is(r#"chinthe_vip_active{vip="vi_1"}"#, 1.0);
     is(r#"chinthe_vip_active{vip="vi_2"}"#, 0.0);
     is(r#"chinthe_vip_holder_info{vip="vi_1",holder="ha1"}"#, 1.0);
-    is(r#"chinthe_member_last_heard_timestamp_seconds{member="ha2"}"#, 1_700_000_000.25);
-    is(r#"chinthe_service_backends{service="myweb",state="drain"}"#, 1.0);
-    is(r#"chinthe_service_backends{service="myweb",state="unknown"}"#, 1.0);
+    is(
+        r#"chinthe_member_last_heard_timestamp_seconds{member="ha2"}"#,
+        1_700_000_000.25,
+    );
+    is(
+        r#"chinthe_service_backends{service="myweb",state="drain"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_service_backends{service="myweb",state="unknown"}"#,
+        1.0,
+    );
     is(r#"chinthe_vip_grants{vip="vi_1"}"#, 2.0);
     is(r#"chinthe_quorum_nodes{kind="needed"}"#, 2.0);
-    is(r#"chinthe_service_connections_rejected_total{service="myweb",reason="no_backend"}"#, 3.0);
-    is(r#"chinthe_service_connections_rejected_total{service="myweb",reason="resources"}"#, 0.0);
-    is(r#"chinthe_service_bytes_total{service="myweb",direction="out"}"#, 9_007_199_254_740_991.0);
-    is(r#"chinthe_service_connect_duration_seconds_bucket{service="myweb",le="1.0"}"#, 99.0);
-    is(r#"chinthe_service_connect_duration_seconds_bucket{service="myweb",le="+Inf"}"#, 100.0);
-    is(r#"chinthe_service_connect_retries_total{service="myweb"}"#, 4.0);
-    is(r#"chinthe_service_connection_duration_seconds_bucket{service="myweb",le="3600.0"}"#, 5.0);
-    is(r#"chinthe_service_connection_duration_seconds_count{service="myweb"}"#, 6.0);
-    is(r#"chinthe_service_connection_duration_seconds_sum{service="myweb"}"#, 7200.0);
-    is(r#"chinthe_admin_requests_total{path="/metrics",code="200"}"#, 9.0);
+    is(
+        r#"chinthe_service_connections_rejected_total{service="myweb",reason="no_backend"}"#,
+        3.0,
+    );
+    is(
+        r#"chinthe_service_connections_rejected_total{service="myweb",reason="resources"}"#,
+        0.0,
+    );
+    is(
+        r#"chinthe_service_bytes_total{service="myweb",direction="out"}"#,
+        9_007_199_254_740_991.0,
+    );
+    is(
+        r#"chinthe_service_connect_duration_seconds_bucket{service="myweb",le="1.0"}"#,
+        99.0,
+    );
+    is(
+        r#"chinthe_service_connect_duration_seconds_bucket{service="myweb",le="+Inf"}"#,
+        100.0,
+    );
+    is(
+        r#"chinthe_service_connect_retries_total{service="myweb"}"#,
+        4.0,
+    );
+    is(
+        r#"chinthe_service_connection_duration_seconds_bucket{service="myweb",le="3600.0"}"#,
+        5.0,
+    );
+    is(
+        r#"chinthe_service_connection_duration_seconds_count{service="myweb"}"#,
+        6.0,
+    );
+    is(
+        r#"chinthe_service_connection_duration_seconds_sum{service="myweb"}"#,
+        7200.0,
+    );
+    is(
+        r#"chinthe_admin_requests_total{path="/metrics",code="200"}"#,
+        9.0,
+    );
     is(r#"chinthe_trace_spans_total{stage="ended"}"#, 8.0);
     is(r#"chinthe_trace_spans_total{stage="delivered"}"#, 7.0);
-    is(r#"chinthe_backend_admin_state{service="myweb",backend="web1",state="drain"}"#, 1.0);
-    is(r#"chinthe_backend_admin_state{service="myweb",backend="web1",state="ready"}"#, 0.0);
-    is(r#"chinthe_backend_views{service="myweb",backend="web1",verdict="up"}"#, 2.0);
+    is(
+        r#"chinthe_backend_admin_state{service="myweb",backend="web1",state="drain"}"#,
+        1.0,
+    );
+    is(
+        r#"chinthe_backend_admin_state{service="myweb",backend="web1",state="ready"}"#,
+        0.0,
+    );
+    is(
+        r#"chinthe_backend_views{service="myweb",backend="web1",verdict="up"}"#,
+        2.0,
+    );
     is(r#"chinthe_backend_up{service="myweb",backend="web2"}"#, 0.0);
 }
 
 /// The families about backends.
 fn backend_families(scrape: &Scrape) -> BTreeSet<&str> {
-    scrape.kinds.keys().map(String::as_str).filter(|family| family.starts_with("chinthe_backend_")).collect()
+    scrape
+        .kinds
+        .keys()
+        .map(String::as_str)
+        .filter(|family| family.starts_with("chinthe_backend_"))
+        .collect()
 }
 
 #[test]
@@ -549,7 +754,11 @@ fn detail_limits_backend_metrics_to_the_holder_or_removes_them() {
     let health_checks = scrape(&metrics_with("detail = 'holder'"), &backup);
     assert_eq!(
         backend_families(&health_checks),
-        BTreeSet::from(["chinthe_backend_check_up", "chinthe_backend_disagreement", "chinthe_backend_up"])
+        BTreeSet::from([
+            "chinthe_backend_check_up",
+            "chinthe_backend_disagreement",
+            "chinthe_backend_up"
+        ])
     );
     let none = scrape(&metrics_with("detail = 'aggregate'"), &holder);
     assert!(backend_families(&none).is_empty());
@@ -569,9 +778,11 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
     let text = metrics.render(MetricsFormat::OpenMetrics, &status());
     let exemplars: Vec<&str> = text.lines().filter(|line| line.contains(&id)).collect();
     assert_eq!(exemplars.len(), 5, "{exemplars:?}");
-    let total =
-        r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="total",le="0.2"} 1 # {trace_id=""#;
-    assert!(exemplars.iter().any(|line| line.starts_with(total)), "{exemplars:?}");
+    let total = r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="total",le="0.2"} 1 # {trace_id=""#;
+    assert!(
+        exemplars.iter().any(|line| line.starts_with(total)),
+        "{exemplars:?}"
+    );
     assert!(text.ends_with("# EOF\n"));
     assert!(!metrics.render(MetricsFormat::Text, &status()).contains(&id));
 }
@@ -581,7 +792,8 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
     let metrics = metrics();
     metrics.connected_after_failover("myweb", Duration::from_micros(300), trace());
     let mut status = status();
-    status.services[0].traffic.connect_durations = durations([1, 0, 0, 0], Duration::from_micros(300));
+    status.services[0].traffic.connect_durations =
+        durations([1, 0, 0, 0], Duration::from_micros(300));
     let text = metrics.render(MetricsFormat::OpenMetrics, &status);
     let wanted = format!(
         "chinthe_service_connect_duration_seconds_bucket{{service=\"myweb\",le=\"0.0005\"}} 1 \
@@ -590,7 +802,10 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
         trace().root
     );
     let exemplars: Vec<&str> = text.lines().filter(|line| line.contains(" # {")).collect();
-    assert!(exemplars.len() == 1 && exemplars[0].starts_with(&wanted), "{exemplars:?}");
+    assert!(
+        exemplars.len() == 1 && exemplars[0].starts_with(&wanted),
+        "{exemplars:?}"
+    );
 }
 
 #[test]
@@ -598,7 +813,11 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
 fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
     let metrics = metrics_with("haproxy_compat = true\nkeepalived_compat = true");
     metrics.transition("vi_2", &transition(None), trace());
-    let released = Transition { from: VipState::Active, to: VipState::Backup, ..transition(None) };
+    let released = Transition {
+        from: VipState::Active,
+        to: VipState::Backup,
+        ..transition(None)
+    };
     metrics.transition("vi_1", &released, trace());
     backend_of(&metrics, "web1").count_check(Err("refused"));
     let mut status = status();
@@ -613,25 +832,70 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
     let scrape = scrape(&metrics, &status);
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is(r#"haproxy_frontend_sessions_total{proxy="myweb"}"#, 7.0);
-    is(r#"haproxy_backend_connection_errors_total{proxy="myweb"}"#, 2.0);
-    is(r#"haproxy_server_status{proxy="myweb",server="web1",state="UP"}"#, 1.0);
-    is(r#"haproxy_server_status{proxy="myweb",server="web2",state="UP"}"#, 0.0);
-    is(r#"haproxy_server_status{proxy="myweb",server="web2",state="DOWN"}"#, 1.0);
-    is(r#"haproxy_server_check_failures_total{proxy="myweb",server="web1"}"#, 1.0);
-    is(r#"haproxy_backend_redispatch_warnings_total{proxy="myweb"}"#, 2.0);
+    is(
+        r#"haproxy_backend_connection_errors_total{proxy="myweb"}"#,
+        2.0,
+    );
+    is(
+        r#"haproxy_server_status{proxy="myweb",server="web1",state="UP"}"#,
+        1.0,
+    );
+    is(
+        r#"haproxy_server_status{proxy="myweb",server="web2",state="UP"}"#,
+        0.0,
+    );
+    is(
+        r#"haproxy_server_status{proxy="myweb",server="web2",state="DOWN"}"#,
+        1.0,
+    );
+    is(
+        r#"haproxy_server_check_failures_total{proxy="myweb",server="web1"}"#,
+        1.0,
+    );
+    is(
+        r#"haproxy_backend_redispatch_warnings_total{proxy="myweb"}"#,
+        2.0,
+    );
     is(r#"haproxy_backend_weight{proxy="myweb"}"#, 3.0);
-    let vip = |name: &str| format!(r#"{{iname="{name}",intf="eth1",vrid="0",ip_address="192.0.2.69"}}"#);
+    let vip =
+        |name: &str| format!(r#"{{iname="{name}",intf="eth1",vrid="0",ip_address="192.0.2.69"}}"#);
     is(&format!("keepalived_vrrp_state{}", vip("vi_1")), 3.0);
     is(&format!("keepalived_vrrp_state{}", vip("vi_2")), 2.0);
-    is(r#"keepalived_become_master_total{iname="vi_2",intf="eth1",vrid="0"}"#, 1.0);
-    is(r#"keepalived_release_master_total{iname="vi_2",intf="eth1",vrid="0"}"#, 0.0);
-    is(r#"keepalived_release_master_total{iname="vi_1",intf="eth1",vrid="0"}"#, 1.0);
+    is(
+        r#"keepalived_become_master_total{iname="vi_2",intf="eth1",vrid="0"}"#,
+        1.0,
+    );
+    is(
+        r#"keepalived_release_master_total{iname="vi_2",intf="eth1",vrid="0"}"#,
+        0.0,
+    );
+    is(
+        r#"keepalived_release_master_total{iname="vi_1",intf="eth1",vrid="0"}"#,
+        1.0,
+    );
 
-    let families =
-        |scrape: &Scrape, of: &str| scrape.kinds.keys().filter(|name| name.starts_with(of)).count();
-    assert_eq!((families(&scrape, "haproxy_"), families(&scrape, "keepalived_")), (65, 9));
+    let families = |scrape: &Scrape, of: &str| {
+        scrape
+            .kinds
+            .keys()
+            .filter(|name| name.starts_with(of))
+            .count()
+    };
+    assert_eq!(
+        (
+            families(&scrape, "haproxy_"),
+            families(&scrape, "keepalived_")
+        ),
+        (65, 9)
+    );
     let plain = self::scrape(&self::metrics(), &status);
-    assert_eq!((families(&plain, "haproxy_"), families(&plain, "keepalived_")), (0, 0));
+    assert_eq!(
+        (
+            families(&plain, "haproxy_"),
+            families(&plain, "keepalived_")
+        ),
+        (0, 0)
+    );
 }
 
 /// 100 members, 20 services with 10 backends each, 10 VIPs.
@@ -639,26 +903,44 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
 fn the_metrics_of_a_large_cluster_are_smaller_than_a_megabyte() {
     use std::fmt::Write as _;
 
-    let mut text = "[cluster]\nname = 'large'\nseeds = []\n[metrics]\ndetail = 'holder'\n".to_owned();
+    let mut text =
+        "[cluster]\nname = 'large'\nseeds = []\n[metrics]\ndetail = 'holder'\n".to_owned();
     let mut large = Status::default();
     for vip in 0..10 {
-        write!(text, "[[vip]]\nname = 'vip-{vip}'\naddress = '192.0.2.{vip}'\ninterface = 'eth1'\n")
-            .expect("a String accepts all text");
+        write!(
+            text,
+            "[[vip]]\nname = 'vip-{vip}'\naddress = '192.0.2.{vip}'\ninterface = 'eth1'\n"
+        )
+        .expect("a String accepts all text");
         let name = format!("vip-{vip}");
-        large.vips.push(Vip { name, state: VipState::Active, ..Vip::default() });
+        large.vips.push(Vip {
+            name,
+            state: VipState::Active,
+            ..Vip::default()
+        });
     }
     for service in 0..20 {
-        write!(text, "[[service]]\nname = 'service-{service}'\nlisten = ['*:{}']\n", 8000 + service)
-            .expect("a String accepts all text");
+        write!(
+            text,
+            "[[service]]\nname = 'service-{service}'\nlisten = ['*:{}']\n",
+            8000 + service
+        )
+        .expect("a String accepts all text");
         let mut known = status().services.remove(0);
         known.name = format!("service-{service}");
         let backend = known.backends.remove(0);
         known.backends.clear();
         for number in 0..10 {
             let name = format!("backend-{number}");
-            write!(text, "[[service.backend]]\nname = '{name}'\naddress = '192.0.2.{number}:80'\n")
-                .expect("a String accepts all text");
-            known.backends.push(Backend { name, ..backend.clone() });
+            write!(
+                text,
+                "[[service.backend]]\nname = '{name}'\naddress = '192.0.2.{number}:80'\n"
+            )
+            .expect("a String accepts all text");
+            known.backends.push(Backend {
+                name,
+                ..backend.clone()
+            });
         }
         large.services.push(known);
     }
@@ -701,18 +983,32 @@ fn counters_continue_after_a_reload_if_their_names_are_still_configured() {
     let scrape = scrape(&after, &Status::default());
     assert_eq!(scrape.value("chinthe_driver_stalls_total"), 1.0);
     assert_eq!(
-        scrape.value(r#"chinthe_vip_transitions_total{vip="vi_2",to="active",cause="holder_silent"}"#),
+        scrape.value(
+            r#"chinthe_vip_transitions_total{vip="vi_2",to="active",cause="holder_silent"}"#
+        ),
         1.0
     );
     let refused = |backend: &str| {
         let labels = format!(r#"service="myweb",backend="{backend}",result="refused""#);
-        scrape.series.get(&format!("chinthe_backend_checks_total{{{labels}}}")).copied()
+        scrape
+            .series
+            .get(&format!("chinthe_backend_checks_total{{{labels}}}"))
+            .copied()
     };
-    assert_eq!((refused("web1"), refused("web2"), refused("web3")), (None, Some(2.0), Some(0.0)));
+    assert_eq!(
+        (refused("web1"), refused("web2"), refused("web3")),
+        (None, Some(2.0), Some(0.0))
+    );
     assert!(scrape.series.keys().all(|series| !series.contains("web1")));
-    assert_eq!(scrape.of("chinthe_config_info"), [r#"chinthe_config_info{sha256="07"}"#]);
-    let reloads =
-        |result: &str| scrape.value(&format!("chinthe_config_reloads_total{{result=\"{result}\"}}"));
+    assert_eq!(
+        scrape.of("chinthe_config_info"),
+        [r#"chinthe_config_info{sha256="07"}"#]
+    );
+    let reloads = |result: &str| {
+        scrape.value(&format!(
+            "chinthe_config_reloads_total{{result=\"{result}\"}}"
+        ))
+    };
     assert_eq!((reloads("success"), reloads("failure")), (1.0, 1.0));
     assert_eq!(scrape.value("chinthe_config_last_reload_successful"), 0.0);
 }
@@ -720,9 +1016,17 @@ fn counters_continue_after_a_reload_if_their_names_are_still_configured() {
 #[test]
 fn a_scrape_with_the_status_before_a_reload_does_not_restore_removed_series() {
     let before = metrics_with("haproxy_compat = true\nkeepalived_compat = true");
-    let after = before.with_config(&config(&CONFIG.replace("web1", "web3").replace("vi_1", "vi_3")), "07");
+    let after = before.with_config(
+        &config(&CONFIG.replace("web1", "web3").replace("vi_1", "vi_3")),
+        "07",
+    );
     before.render(MetricsFormat::Text, &status());
     let scrape = scrape(&after, &Status::default());
     let removed = ["web1", "vi_1"];
-    assert!(scrape.series.keys().all(|series| !removed.iter().any(|name| series.contains(name))));
+    assert!(
+        scrape
+            .series
+            .keys()
+            .all(|series| !removed.iter().any(|name| series.contains(name)))
+    );
 }

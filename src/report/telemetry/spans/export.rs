@@ -27,9 +27,14 @@ pub(super) struct BlockingClient {
 
 impl Default for BlockingClient {
     fn default() -> Self {
-        let config =
-            Agent::config_builder().timeout_global(Some(TIMEOUT)).http_status_as_error(false).build();
-        Self { agent: Agent::new_with_config(config), is_failing: AtomicBool::new(false) }
+        let config = Agent::config_builder()
+            .timeout_global(Some(TIMEOUT))
+            .http_status_as_error(false)
+            .build();
+        Self {
+            agent: Agent::new_with_config(config),
+            is_failing: AtomicBool::new(false),
+        }
     }
 }
 

@@ -15,14 +15,17 @@ pub(crate) struct ChannelExporter(pub(crate) Sender<SpanData>);
 
 impl SpanExporter for ChannelExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        batch.into_iter().try_for_each(|span| self.0.send(span).map_err(|_| OTelSdkError::AlreadyShutdown))
+        batch
+            .into_iter()
+            .try_for_each(|span| self.0.send(span).map_err(|_| OTelSdkError::AlreadyShutdown))
     }
 }
 
 fn node(name: &str) -> (Tracing, Receiver<SpanData>) {
     let (sender, spans) = mpsc::channel();
-    let provider =
-        SdkTracerProvider::builder().with_simple_exporter(ChannelExporter(sender)).with_id_generator(Ids);
+    let provider = SdkTracerProvider::builder()
+        .with_simple_exporter(ChannelExporter(sender))
+        .with_id_generator(Ids);
     (Tracing::new(provider.build(), "myweb", name), spans)
 }
 
@@ -40,54 +43,126 @@ fn transition(to: VipState) -> Transition {
         at: Time::ZERO,
         priority: 102,
         term: 4,
-        phases: Some(Phases { detect: ms(150), elect: ms(25), assign: ms(2) }),
+        phases: Some(Phases {
+            detect: ms(150),
+            elect: ms(25),
+            assign: ms(2),
+        }),
     }
 }
 
-const TAKEOVER: Takeover<'static> = Takeover { vip: "vi_1", term: 4, from: Some("ha1"), to: Some("ha2") };
+const TAKEOVER: Takeover<'static> = Takeover {
+    vip: "vi_1",
+    term: 4,
+    from: Some("ha1"),
+    to: Some("ha2"),
+};
 
 #[test]
 fn the_spans_of_all_nodes_are_one_trace_with_one_root() {
     let ((new, at_new), (old, at_old), (other, at_other)) = (node("ha2"), node("ha1"), node("ha3"));
-    new.failover(&TAKEOVER, &transition(VipState::Active), Duration::from_millis(1));
+    new.failover(
+        &TAKEOVER,
+        &transition(VipState::Active),
+        Duration::from_millis(1),
+    );
     new.first_connection(&TAKEOVER, Duration::from_millis(3));
-    old.release(&TAKEOVER, &transition(VipState::Backup), Duration::from_millis(1));
+    old.release(
+        &TAKEOVER,
+        &transition(VipState::Backup),
+        Duration::from_millis(1),
+    );
     other.observe(&TAKEOVER, Duration::from_millis(180));
 
     let trace = FailoverTrace::of("myweb", "vi_1", 4);
-    let all: Vec<SpanData> = [at_new, at_old, at_other].iter().flat_map(exported).collect();
-    let (roots, children): (Vec<_>, Vec<_>) =
-        all.iter().partition(|span| span.parent_span_id == SpanId::INVALID);
-    let [root] = &roots[..] else { panic!("{roots:#?}") };
+    let all: Vec<SpanData> = [at_new, at_old, at_other]
+        .iter()
+        .flat_map(exported)
+        .collect();
+    let (roots, children): (Vec<_>, Vec<_>) = all
+        .iter()
+        .partition(|span| span.parent_span_id == SpanId::INVALID);
+    let [root] = &roots[..] else {
+        panic!("{roots:#?}")
+    };
     assert_eq!(
         (root.name.as_ref(), root.span_context.span_id().to_bytes()),
         ("failover", trace.root.to_bytes())
     );
     for span in &all {
-        assert_eq!(span.span_context.trace_id().to_bytes(), trace.trace.to_bytes(), "{}", span.name);
+        assert_eq!(
+            span.span_context.trace_id().to_bytes(),
+            trace.trace.to_bytes(),
+            "{}",
+            span.name
+        );
     }
     for span in &children {
-        assert_eq!(span.parent_span_id.to_bytes(), trace.root.to_bytes(), "{}", span.name);
-        assert_ne!(span.span_context.span_id().to_bytes(), trace.root.to_bytes(), "{}", span.name);
+        assert_eq!(
+            span.parent_span_id.to_bytes(),
+            trace.root.to_bytes(),
+            "{}",
+            span.name
+        );
+        assert_ne!(
+            span.span_context.span_id().to_bytes(),
+            trace.root.to_bytes(),
+            "{}",
+            span.name
+        );
     }
     let mut names: Vec<&str> = children.iter().map(|span| span.name.as_ref()).collect();
     names.sort_unstable();
-    assert_eq!(names, ["announce", "assign", "detect", "elect", "first_connection", "observe", "release"]);
+    assert_eq!(
+        names,
+        [
+            "announce",
+            "assign",
+            "detect",
+            "elect",
+            "first_connection",
+            "observe",
+            "release"
+        ]
+    );
 }
 
 #[test]
 fn the_phases_follow_each_other_without_a_gap() {
     let (new, exporter) = node("ha2");
-    new.failover(&TAKEOVER, &transition(VipState::Active), Duration::from_millis(1));
+    new.failover(
+        &TAKEOVER,
+        &transition(VipState::Active),
+        Duration::from_millis(1),
+    );
     let spans = exported(&exporter);
-    let named = |name: &str| spans.iter().find(|span| span.name == name).expect("the span exists");
+    let named = |name: &str| {
+        spans
+            .iter()
+            .find(|span| span.name == name)
+            .expect("the span exists")
+    };
     let lasted = |name: &str| {
         let span = named(name);
-        span.end_time.duration_since(span.start_time).expect("it ends after its start").as_millis()
+        span.end_time
+            .duration_since(span.start_time)
+            .expect("it ends after its start")
+            .as_millis()
     };
-    assert_eq!(["detect", "elect", "assign", "announce", "failover"].map(lasted), [150, 25, 2, 1, 178]);
-    for (first, then) in [("detect", "elect"), ("elect", "assign"), ("assign", "announce")] {
-        assert_eq!(named(first).end_time, named(then).start_time, "{first} and {then}");
+    assert_eq!(
+        ["detect", "elect", "assign", "announce", "failover"].map(lasted),
+        [150, 25, 2, 1, 178]
+    );
+    for (first, then) in [
+        ("detect", "elect"),
+        ("elect", "assign"),
+        ("assign", "announce"),
+    ] {
+        assert_eq!(
+            named(first).end_time,
+            named(then).start_time,
+            "{first} and {then}"
+        );
     }
     assert_eq!(named("failover").start_time, named("detect").start_time);
     assert_eq!(named("failover").end_time, named("announce").end_time);
@@ -103,10 +178,21 @@ fn spans_of_the_tracing_crate_are_exported() {
         outer.record("code", 200);
     });
     let spans = exported(&exporter);
-    let [inner, outer] = &spans[..] else { panic!("{spans:#?}") };
-    assert_eq!((inner.name.as_ref(), outer.name.as_ref()), ("driver.said", "admin.change"));
+    let [inner, outer] = &spans[..] else {
+        panic!("{spans:#?}")
+    };
+    assert_eq!(
+        (inner.name.as_ref(), outer.name.as_ref()),
+        ("driver.said", "admin.change")
+    );
     assert_eq!(inner.parent_span_id, outer.span_context.span_id());
-    assert!(outer.attributes.iter().any(|attribute| attribute.key.as_str() == "code"), "{outer:#?}");
+    assert!(
+        outer
+            .attributes
+            .iter()
+            .any(|attribute| attribute.key.as_str() == "code"),
+        "{outer:#?}"
+    );
 }
 
 /// Has one span exported by `exporter`.
@@ -114,9 +200,15 @@ fn export_one(exporter: impl SpanExporter + 'static) -> Tracing {
     let counters = SpanCounters::default();
     let provider = SdkTracerProvider::builder()
         .with_span_processor(counters.clone())
-        .with_simple_exporter(CountingExporter { exporter, counters: counters.clone() })
+        .with_simple_exporter(CountingExporter {
+            exporter,
+            counters: counters.clone(),
+        })
         .build();
-    let tracing = Tracing { counters, ..Tracing::new(provider, "myweb", "ha2") };
+    let tracing = Tracing {
+        counters,
+        ..Tracing::new(provider, "myweb", "ha2")
+    };
     tracing.observe(&TAKEOVER, Duration::ZERO);
     tracing
 }
@@ -142,7 +234,16 @@ fn delivered_spans_are_counted_apart_from_ended_ones() {
 fn each_term_has_its_own_trace() {
     let (new, exporter) = node("ha2");
     new.observe(&TAKEOVER, Duration::ZERO);
-    new.observe(&Takeover { term: 5, ..TAKEOVER }, Duration::ZERO);
-    let traces: Vec<_> = exported(&exporter).iter().map(|span| span.span_context.trace_id()).collect();
+    new.observe(
+        &Takeover {
+            term: 5,
+            ..TAKEOVER
+        },
+        Duration::ZERO,
+    );
+    let traces: Vec<_> = exported(&exporter)
+        .iter()
+        .map(|span| span.span_context.trace_id())
+        .collect();
     assert_ne!(traces[0], traces[1]);
 }

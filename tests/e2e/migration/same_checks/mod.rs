@@ -1,5 +1,5 @@
-//! The real haproxy or keepalived runs on `ha2`, and chinthe on `ha1` with the import of the same file. Both check the same servers.
-//! They must send the same bytes, and reach the same verdicts.
+//! The real haproxy or keepalived runs on `ha2`, and chinthe on `ha1` with the import of the same
+//! file. Both check the same servers. They must send the same bytes, and reach the same verdicts.
 
 mod real_servers;
 mod rows;
@@ -45,27 +45,39 @@ enum Verdict {
     Down,
 }
 
-/// The verdict of each row that has one, by the row's name. Beside it is the weight of a server that is up, or the priority of
-/// a script's VIP.
+/// The verdict of each row that has one, by the row's name. Beside it is the weight of a server
+/// that is up, or the priority of a script's VIP.
 type Verdicts = BTreeMap<String, (Verdict, u64)>;
 
 #[expect(clippy::unnecessary_wraps, reason = "all tests have this type")]
 fn every_keyword_of_a_check_that_the_importer_accepts_has_a_row() -> Outcome {
-    for (rows, keywords) in [KEEPALIVED, HAPROXY].iter().zip(chinthe_import::check_keywords()) {
+    for (rows, keywords) in [KEEPALIVED, HAPROXY]
+        .iter()
+        .zip(chinthe_import::check_keywords())
+    {
         let lines = || rows.iter().flat_map(|(text, ..)| text.split(" | "));
         let has_row = |keyword: &&String| {
             lines().any(|line| {
                 let mut words = line.split([' ', '(']);
-                keyword.split(' ').all(|wanted| words.any(|word| word == wanted))
+                keyword
+                    .split(' ')
+                    .all(|wanted| words.any(|word| word == wanted))
             })
         };
-        let missing: Vec<&String> = keywords.iter().filter(|keyword| !has_row(keyword)).collect();
-        assert!(keywords.len() > 20 && missing.is_empty(), "add rows to rows.rs for {missing:#?}");
+        let missing: Vec<&String> = keywords
+            .iter()
+            .filter(|keyword| !has_row(keyword))
+            .collect();
+        assert!(
+            keywords.len() > 20 && missing.is_empty(),
+            "add rows to rows.rs for {missing:#?}"
+        );
     }
     Ok(())
 }
 
-/// Sends its arguments and haproxy's variables to the server at the port in its name, which answers with the exit status.
+/// Sends its arguments and haproxy's variables to the server at the port in its name, which answers
+/// with the exit status.
 const COMMAND: &str = r#"#!/bin/bash
 exec 3<>"/dev/tcp/192.168.56.11/${0##*-}"
 echo "$* ${HAPROXY_SERVER_ID:+$HAPROXY_PROXY_NAME $HAPROXY_PROXY_ADDR $HAPROXY_PROXY_PORT $HAPROXY_SERVER_NAME $HAPROXY_SERVER_ID
@@ -74,7 +86,8 @@ read -r status <&3
 exit "$status"
 "#;
 
-/// A lab without daemons, and a folder with the file `tls.pem`, which has a key and its certificate.
+/// A lab without daemons, and a folder with the file `tls.pem`, which has a key and its
+/// certificate.
 struct Stage {
     lab: Lab,
     folder: PathBuf,
@@ -83,8 +96,12 @@ struct Stage {
 impl Stage {
     fn new(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
         let empty = ConfigSource::Text("[cluster]\nname = \"checks\"\nseeds = []\n".into());
-        let lab =
-            Lab::builder(sandbox).program(CHINTHE).backends(2).config(empty).without_daemons().start()?;
+        let lab = Lab::builder(sandbox)
+            .program(CHINTHE)
+            .backends(2)
+            .config(empty)
+            .without_daemons()
+            .start()?;
         let folder = lab.machine("web1")?.run_folder().to_owned();
         let pem = Command::new("openssl")
             .args([
@@ -98,7 +115,12 @@ impl Stage {
                 "-subj",
                 "/CN=a.example",
             ])
-            .args(["-addext", "basicConstraints=critical,CA:FALSE", "-keyout", "-"])
+            .args([
+                "-addext",
+                "basicConstraints=critical,CA:FALSE",
+                "-keyout",
+                "-",
+            ])
             .succeed()?;
         write(&folder.join("tls.pem"), &pem, 0o600)?;
         Ok(Self { lab, folder })
@@ -120,7 +142,8 @@ impl Stage {
         Ok(text.split(" | ").map(str::to_owned).collect())
     }
 
-    /// Starts haproxy and chinthe with one section for each text and port. `defaults` has the intervals.
+    /// Starts haproxy and chinthe with one section for each text and port. `defaults` has the
+    /// intervals.
     fn start_haproxy(&self, defaults: &str, sections: &[(&str, u16)]) -> Outcome {
         let socket = self.folder.join("stats.sock");
         let mut file = format!(
@@ -135,7 +158,8 @@ impl Stage {
             let mut own = format!("listen r{number}\n bind 127.0.0.1:{}\n", 30_000 + number);
             let mut lines = self.lines(text, *port)?;
             lines.extend(
-                (!lines.iter().any(|line| line.starts_with("server"))).then(|| "server check".to_owned()),
+                (!lines.iter().any(|line| line.starts_with("server")))
+                    .then(|| "server check".to_owned()),
             );
             for line in lines {
                 match line.split_once(' ') {
@@ -148,8 +172,11 @@ impl Stage {
             }
             file.push_str(&own);
         }
-        let imported =
-            chinthe_import::import(&[], &[("haproxy.cfg".into(), file.clone())], Host::this("ha1"))?;
+        let imported = chinthe_import::import(
+            &[],
+            &[("haproxy.cfg".into(), file.clone())],
+            Host::this("ha1"),
+        )?;
         let differences: Vec<_> = imported
             .report
             .iter()
@@ -159,7 +186,9 @@ impl Stage {
         fs::write(self.folder.join("haproxy.cfg"), file)?;
         let mut haproxy = self.lab.machine("ha2")?.command("haproxy");
         run(
-            haproxy.args(["-db", "-f"]).arg(self.folder.join("haproxy.cfg")),
+            haproxy
+                .args(["-db", "-f"])
+                .arg(self.folder.join("haproxy.cfg")),
             &self.folder.join("original.log"),
         )?;
         self.start_chinthe(&imported.toml)
@@ -182,12 +211,19 @@ impl Stage {
             stream.write_all(b"show stat\n")?;
             stream.read_to_string(&mut table)
         });
-        let mut rows = table.lines().map(|line| line.split(',').collect::<Vec<_>>());
+        let mut rows = table
+            .lines()
+            .map(|line| line.split(',').collect::<Vec<_>>());
         let titles = rows.next().unwrap_or_default();
         let verdict = |row: Vec<&str>| {
-            let cell = |name| row.get(titles.iter().position(|title| *title == name)?).copied();
+            let cell = |name| {
+                row.get(titles.iter().position(|title| *title == name)?)
+                    .copied()
+            };
             let verdict = match cell("status")?.split(' ').next()? {
-                _ if cell("svname")? != "s" || cell("check_status")?.ends_with("INI") => return None,
+                _ if cell("svname")? != "s" || cell("check_status")?.ends_with("INI") => {
+                    return None;
+                }
                 "UP" | "no" if cell("weight")? == "0" => (Verdict::Drained, 0),
                 "UP" | "no" => (Verdict::Up, cell("weight")?.parse().ok()?),
                 "DRAIN" | "NOLB" | "MAINT" => (Verdict::Drained, 0),
@@ -201,8 +237,15 @@ impl Stage {
     fn verdicts_of_keepalived(&self) -> Verdicts {
         let (mut verdicts, mut priorities) = (Verdicts::new(), BTreeMap::new());
         for line in self.log().lines() {
-            let words: Vec<&str> = line.split([' ', '(', ')']).filter(|word| !word.is_empty()).collect();
-            match words[words.iter().position(|word| word.ends_with(':')).map_or(0, |time| time + 1)..] {
+            let words: Vec<&str> = line
+                .split([' ', '(', ')'])
+                .filter(|word| !word.is_empty())
+                .collect();
+            match words[words
+                .iter()
+                .position(|word| word.ends_with(':'))
+                .map_or(0, |time| time + 1)..]
+            {
                 [action @ ("Gained" | "Lost"), "quorum", .., virtual_server] => {
                     let name = format!(
                         "r{}",
@@ -213,13 +256,31 @@ impl Stage {
                             .unwrap_or_default()
                             % 1000
                     );
-                    verdicts
-                        .insert(name, if action == "Gained" { (Verdict::Up, 1) } else { (Verdict::Down, 0) });
+                    verdicts.insert(
+                        name,
+                        if action == "Gained" {
+                            (Verdict::Up, 1)
+                        } else {
+                            (Verdict::Down, 0)
+                        },
+                    );
                 }
-                ["VRRP_Script", name, result @ ("succeeded" | "failed" | "timed_out"), ..] => {
+                [
+                    "VRRP_Script",
+                    name,
+                    result @ ("succeeded" | "failed" | "timed_out"),
+                    ..,
+                ] => {
                     verdicts.insert(
                         name.to_owned(),
-                        (if result == "succeeded" { Verdict::Up } else { Verdict::Down }, 100),
+                        (
+                            if result == "succeeded" {
+                                Verdict::Up
+                            } else {
+                                Verdict::Down
+                            },
+                            100,
+                        ),
                     );
                 }
                 [name, "Changing", "effective", "priority", .., priority] => {
@@ -229,32 +290,51 @@ impl Stage {
             }
         }
         for (name, priority) in priorities {
-            verdicts.entry(name).and_modify(|verdict| verdict.1 = priority);
+            verdicts
+                .entry(name)
+                .and_modify(|verdict| verdict.1 = priority);
         }
         verdicts
     }
 
     fn verdicts_of_chinthe(&self) -> Verdicts {
-        let status = self.lab.node("ha1").and_then(chinthe_lab::Node::status).unwrap_or_default();
+        let status = self
+            .lab
+            .node("ha1")
+            .and_then(chinthe_lab::Node::status)
+            .unwrap_or_default();
         let list = |name: &str| status[name].as_array().into_iter().flatten();
         let mut verdicts = Verdicts::new();
         for service in list("services") {
-            let (name, backend) = (service["name"].as_str().unwrap_or_default(), &service["backends"][0]);
+            let (name, backend) = (
+                service["name"].as_str().unwrap_or_default(),
+                &service["backends"][0],
+            );
             // The name of a virtual server has its port.
-            let number = name.split('-').nth(2).and_then(|port| port.parse::<usize>().ok());
+            let number = name
+                .split('-')
+                .nth(2)
+                .and_then(|port| port.parse::<usize>().ok());
             let verdict = match backend["health"].as_str() {
                 Some("up") if backend["reason"].is_string() => (Verdict::Drained, 0),
                 Some("up") => (Verdict::Up, backend["weight"].as_u64().unwrap_or_default()),
                 Some("down") => (Verdict::Down, 0),
                 _ => continue,
             };
-            verdicts.insert(number.map_or(name.to_owned(), |port| format!("r{}", port % 1000)), verdict);
+            verdicts.insert(
+                number.map_or(name.to_owned(), |port| format!("r{}", port % 1000)),
+                verdict,
+            );
         }
         for check in list("checks").filter(|check| check["health"] != "unknown") {
             let priority = list("vips")
                 .find(|vip| vip["name"] == check["name"])
                 .and_then(|vip| vip["effective_priority"].as_u64());
-            let verdict = if check["health"] == "up" { Verdict::Up } else { Verdict::Down };
+            let verdict = if check["health"] == "up" {
+                Verdict::Up
+            } else {
+                Verdict::Down
+            };
             verdicts.insert(
                 check["name"].as_str().unwrap_or_default().to_owned(),
                 (verdict, priority.unwrap_or_default()),
@@ -263,7 +343,8 @@ impl Stage {
         verdicts
     }
 
-    /// Waits until both programs have the expected verdicts and `other_difference` finds nothing, and requires that this stays so.
+    /// Waits until both programs have the expected verdicts and `other_difference` finds nothing,
+    /// and requires that this stays so.
     fn await_agreement(
         &self,
         expected: &[(&str, Verdict)],
@@ -275,10 +356,14 @@ impl Stage {
             let (ours, theirs) = (self.verdicts_of_chinthe(), original(self));
             differences.clear();
             for (number, (text, verdict)) in expected.iter().enumerate() {
-                let (ours, theirs) = (ours.get(&format!("r{number}")), theirs.get(&format!("r{number}")));
+                let (ours, theirs) = (
+                    ours.get(&format!("r{number}")),
+                    theirs.get(&format!("r{number}")),
+                );
                 let is_right = ours == theirs && ours.is_some_and(|(found, _)| found == verdict);
-                let difference = (!is_right)
-                    .then(|| format!("expected {verdict:?}: chinthe {ours:?}, original {theirs:?}"));
+                let difference = (!is_right).then(|| {
+                    format!("expected {verdict:?}: chinthe {ours:?}, original {theirs:?}")
+                });
                 differences.extend(
                     difference
                         .or_else(|| other_difference(number))
@@ -287,8 +372,8 @@ impl Stage {
             }
             differences.is_empty()
         };
-        let is_lasting =
-            holds_within(PATIENCE, &mut agree) && !holds_within(Duration::from_millis(500), || !agree());
+        let is_lasting = holds_within(PATIENCE, &mut agree)
+            && !holds_within(Duration::from_millis(500), || !agree());
         assert!(is_lasting, "{}\n{}", self.log(), differences.join("\n"));
     }
 
@@ -300,26 +385,41 @@ impl Stage {
         start: impl FnOnce(&[(&str, u16)]) -> Outcome,
     ) -> Outcome {
         let machine = |name| self.lab.machine(name);
-        let (web1, web2, clients) = (machine("web1")?, machine("web2")?, [machine("ha1")?, machine("ha2")?]);
+        let (web1, web2, clients) = (
+            machine("web1")?,
+            machine("web2")?,
+            [machine("ha1")?, machine("ha2")?],
+        );
         let tls = script::tls_config(&self.folder.join("tls.pem"))?;
-        let sections: Vec<(&str, u16)> =
-            rows.iter().map(|(text, ..)| *text).zip((10_000..).step_by(2)).collect();
+        let sections: Vec<(&str, u16)> = rows
+            .iter()
+            .map(|(text, ..)| *text)
+            .zip((10_000..).step_by(2))
+            .collect();
         let mut servers = Vec::new();
         for ((_, script, _), (_, port)) in rows.iter().zip(&sections) {
             servers.push(
                 script
                     .map(|script| {
-                        Server::start(script, &tls, [(web1, *port), (web1, port + 1), (web2, *port)])
+                        Server::start(
+                            script,
+                            &tls,
+                            [(web1, *port), (web1, port + 1), (web2, *port)],
+                        )
                     })
                     .transpose()?,
             );
         }
         start(&sections)?;
-        let expected: Vec<_> = rows.iter().map(|(text, _, verdict)| (*text, *verdict)).collect();
+        let expected: Vec<_> = rows
+            .iter()
+            .map(|(text, _, verdict)| (*text, *verdict))
+            .collect();
         self.await_agreement(&expected, original, |number| {
             let server = servers[number].as_ref()?;
             let [ours, theirs] = clients.map(|client| server.records(client));
-            (ours.is_none() || ours != theirs).then(|| format!("chinthe  {ours:?}\n  original {theirs:?}"))
+            (ours.is_none() || ours != theirs)
+                .then(|| format!("chinthe  {ours:?}\n  original {theirs:?}"))
         });
         eprintln!("{} rows", rows.len());
         Ok(())
@@ -336,14 +436,17 @@ fn haproxy_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -> O
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    // Each server is checked once, unless its row has another interval. `inter` also limits the time to connect, so no row has a
-    // short one.
+    // Each server is checked once, unless its row has another interval. `inter` also limits the
+    // time to connect, so no row has a short one.
     let defaults = "timeout check 1m\n default-server inter 1h agent-inter 1h";
-    stage.compare(HAPROXY, Stage::verdicts_of_haproxy, |sections| stage.start_haproxy(defaults, sections))
+    stage.compare(HAPROXY, Stage::verdicts_of_haproxy, |sections| {
+        stage.start_haproxy(defaults, sections)
+    })
 }
 
-/// keepalived checks servers only if it can fill the kernel's table of virtual servers (IPVS), which many kernels for containers
-/// lack. This library lets the requests for that table succeed. The checks themselves are keepalived's own.
+/// keepalived checks servers only if it can fill the kernel's table of virtual servers (IPVS),
+/// which many kernels for containers lack. This library lets the requests for that table succeed.
+/// The checks themselves are keepalived's own.
 const WITHOUT_IPVS: &str = "
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -364,7 +467,9 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         return Ok(());
     }
     if sandbox.user_namespace() {
-        println!("skipped: keepalived needs root to run a script, because it sets the script's groups");
+        println!(
+            "skipped: keepalived needs root to run a script, because it sets the script's groups"
+        );
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
@@ -388,7 +493,8 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
             file.push_str(&block);
         }
         let imported = chinthe_import::import(&[("keepalived.conf".into(), file.clone())], &[], Host::this("ha1"))?;
-        // These are reported for every virtual server and every single file, and don't concern the checks.
+        // These are reported for every virtual server and every single file, and don't concern the
+        // checks.
         let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes");
         let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);

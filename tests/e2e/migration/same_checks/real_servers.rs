@@ -1,4 +1,5 @@
-//! Real servers, healthy and broken. haproxy and its import must agree about them, also when they stop.
+//! Real servers, healthy and broken. haproxy and its import must agree about them, also when they
+//! stop.
 
 use std::error::Error;
 use std::fs;
@@ -15,18 +16,27 @@ use crate::support::program::Program;
 use crate::support::scene::PATIENCE;
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
-/// The lines of a section as in the table, the server's port, and the verdict while the server runs.
+/// The lines of a section as in the table, the server's port, and the verdict while the server
+/// runs.
 type Case = (&'static str, u16, Verdict);
 
 fn has_programs(program: &str, package: &str) -> bool {
-    is_installed("haproxy", "haproxy") && is_installed("openssl", "openssl") && is_installed(program, package)
+    is_installed("haproxy", "haproxy")
+        && is_installed("openssl", "openssl")
+        && is_installed(program, package)
 }
 
 /// Compares the verdicts. Then stops the server, after which all of them must be down.
 fn compare(stage: &Stage, cases: &[Case], mut server: Child) -> Outcome {
     let sections: Vec<_> = cases.iter().map(|(text, port, _)| (*text, *port)).collect();
-    stage.start_haproxy("timeout check 2s\n default-server inter 300ms rise 1 fall 1", &sections)?;
-    let expected: Vec<_> = cases.iter().map(|(text, _, verdict)| (*text, *verdict)).collect();
+    stage.start_haproxy(
+        "timeout check 2s\n default-server inter 300ms rise 1 fall 1",
+        &sections,
+    )?;
+    let expected: Vec<_> = cases
+        .iter()
+        .map(|(text, _, verdict)| (*text, *verdict))
+        .collect();
     stage.await_agreement(&expected, Stage::verdicts_of_haproxy, |_| None);
     kill_process(Pid::from_child(&server), Signal::TERM)?;
     let stopped: Vec<_> = cases.iter().map(|(text, ..)| (*text, Down)).collect();
@@ -35,7 +45,8 @@ fn compare(stage: &Stage, cases: &[Case], mut server: Child) -> Outcome {
     Ok(())
 }
 
-/// Checks of chinthe that haproxy doesn't have. Each is the options of a `[[check]]`, with its verdict.
+/// Checks of chinthe that haproxy doesn't have. Each is the options of a `[[check]]`, with its
+/// verdict.
 fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
     let check = |(number, (options, _)): (usize, &(&str, Verdict))| {
         let options = options.replace(", ", "\n");
@@ -54,7 +65,9 @@ fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
 
 /// Runs a client until the server accepts it.
 fn await_success(stage: &Stage, client: &mut Command) -> Outcome {
-    Ok(stage.lab.wait_for("the server to start", PATIENCE, || client.succeed().is_ok())?)
+    Ok(stage
+        .lab
+        .wait_for("the server to start", PATIENCE, || client.succeed().is_ok())?)
 }
 
 const NGINX: &str = r#"
@@ -84,23 +97,55 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let (folder, log) = (&stage.folder, stage.folder.join("nginx.log"));
     fs::write(folder.join("nginx.conf"), NGINX)?;
     let mut nginx = stage.lab.machine("web1")?.command("nginx");
-    let server =
-        run(nginx.arg("-p").arg(folder).arg("-c").arg(folder.join("nginx.conf")).arg("-e").arg(&log), &log)?;
+    let server = run(
+        nginx
+            .arg("-p")
+            .arg(folder)
+            .arg("-c")
+            .arg(folder.join("nginx.conf"))
+            .arg("-e")
+            .arg(&log),
+        &log,
+    )?;
     let cases = [
-        ("option httpchk GET /ready | http-check expect rstring ^ready$", 8080, Up),
+        (
+            "option httpchk GET /ready | http-check expect rstring ^ready$",
+            8080,
+            Up,
+        ),
         ("option httpchk GET /broken", 8080, Down),
         ("option httpchk GET /ready HTTP/1.1", 8080, Down),
-        ("option httpchk GET / HTTP/1.1 | http-check send hdr Host a.example", 8080, Up),
-        ("option httpchk GET /ready | http-check expect hdr name X-Role value primary", 8080, Down),
+        (
+            "option httpchk GET / HTTP/1.1 | http-check send hdr Host a.example",
+            8080,
+            Up,
+        ),
+        (
+            "option httpchk GET /ready | http-check expect hdr name X-Role value primary",
+            8080,
+            Down,
+        ),
         ("option httpchk | server check send-proxy", 8081, Up),
         ("option httpchk | server check send-proxy-v2", 8081, Up),
         ("option httpchk", 8081, Down),
         ("option ssl-hello-chk", 8443, Up),
         ("option ssl-hello-chk", 8080, Down),
         ("server check check-ssl verify none", 8443, Down),
-        ("server check check-ssl verify none check-sni a.example", 8443, Up),
-        ("option httpchk | server check check-ssl verify none crt PEM", 8444, Up),
-        ("option httpchk | server check check-ssl verify none", 8444, Down),
+        (
+            "server check check-ssl verify none check-sni a.example",
+            8443,
+            Up,
+        ),
+        (
+            "option httpchk | server check check-ssl verify none crt PEM",
+            8444,
+            Up,
+        ),
+        (
+            "option httpchk | server check check-ssl verify none",
+            8444,
+            Down,
+        ),
     ];
     compare(&stage, &cases, server)
 }
@@ -113,7 +158,9 @@ pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let start = |options: &str| -> Result<Child, Box<dyn Error>> {
         let mut server = stage.lab.machine("web1")?.command("env");
         server.arg("-C").arg(&stage.folder).arg("redis-server");
-        server.args(options.split(' ')).args(["--protected-mode", "no", "--save", ""]);
+        server
+            .args(options.split(' '))
+            .args(["--protected-mode", "no", "--save", ""]);
         run(&mut server, &stage.folder.join("redis.log"))
     };
     let server = start(
@@ -123,8 +170,16 @@ pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let cases = [
         ("option redis-check", 6379, Up),
         ("option redis-check", 6381, Down),
-        ("option redis-check | server check check-ssl verify none crt PEM", 6380, Up),
-        ("option redis-check | server check check-ssl verify none", 6380, Down),
+        (
+            "option redis-check | server check check-ssl verify none crt PEM",
+            6380,
+            Up,
+        ),
+        (
+            "option redis-check | server check check-ssl verify none",
+            6380,
+            Down,
+        ),
         (
             r"option tcp-check | tcp-check send info\ replication\r\n | tcp-check expect string role:master",
             6379,
@@ -150,14 +205,19 @@ fn has_users(sandbox: &Sandbox) -> bool {
 
 pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let is_possible = has_programs("pg_ctlcluster", "postgresql") && has_users(&sandbox);
-    let Some(programs) = postgres_programs().filter(|_| is_possible) else { return Ok(()) };
+    let Some(programs) = postgres_programs().filter(|_| is_possible) else {
+        return Ok(());
+    };
     let stage = Stage::new(sandbox)?;
     let (web1, folder) = (stage.lab.machine("web1")?, stage.folder.join("postgres"));
     fs::create_dir(&folder)?;
     fs::copy(stage.folder.join("tls.pem"), folder.join("tls.pem"))?;
     let access = "local all all trust\nhost sameuser monitor all scram-sha-256\nhost all postgres all trust\nhostssl all secure all trust\n";
     fs::write(folder.join("access"), access)?;
-    Command::new("chown").args(["-R", "postgres"]).arg(&folder).succeed()?;
+    Command::new("chown")
+        .args(["-R", "postgres"])
+        .arg(&folder)
+        .succeed()?;
     let command = |program: &Path| {
         let mut command = as_postgres(web1, Path::new("env"));
         command.arg("-C").arg(&folder).arg(program);
@@ -167,17 +227,42 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         .args(["--no-sync", "--wal-segsize=1", "--locale=C", "-D", "data"])
         .succeed()?;
     let mut server = command(&programs.join("postgres"));
-    server.args(["-D", "data", "--listen_addresses=*", "--fsync=off", "--hba_file=access", "--ssl=on"]);
-    server.args(["--ssl_cert_file=../tls.pem", "--ssl_key_file=../tls.pem", "-k"]).arg(&folder);
+    server.args([
+        "-D",
+        "data",
+        "--listen_addresses=*",
+        "--fsync=off",
+        "--hba_file=access",
+        "--ssl=on",
+    ]);
+    server
+        .args([
+            "--ssl_cert_file=../tls.pem",
+            "--ssl_key_file=../tls.pem",
+            "-k",
+        ])
+        .arg(&folder);
     let server = run(&mut server, &stage.folder.join("postgres.log"))?;
     await_success(
         &stage,
-        command(Path::new("psql")).arg("-h").arg(&folder).args(["-c", "CREATE ROLE secure LOGIN"]),
+        command(Path::new("psql"))
+            .arg("-h")
+            .arg(&folder)
+            .args(["-c", "CREATE ROLE secure LOGIN"]),
     )?;
     let own = [
-        ("type = 'postgres', user = 'secure', database = 'postgres', tls = true", Up),
-        ("type = 'postgres', user = 'secure', database = 'postgres'", Down),
-        ("type = 'postgres', user = 'secure', database = 'missing', tls = true", Down),
+        (
+            "type = 'postgres', user = 'secure', database = 'postgres', tls = true",
+            Up,
+        ),
+        (
+            "type = 'postgres', user = 'secure', database = 'postgres'",
+            Down,
+        ),
+        (
+            "type = 'postgres', user = 'secure', database = 'missing', tls = true",
+            Down,
+        ),
     ];
     expect_own(&stage, 5432, &own)?;
     let cases = [
@@ -204,7 +289,10 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let options = format!(
         "{common} --socket={folder}/mariadb.sock --ssl-cert={folder}/tls.pem --ssl-key={folder}/tls.pem"
     );
-    let server = run(web1.command("mariadbd").args(options.split(' ')), &stage.folder.join("mariadb.log"))?;
+    let server = run(
+        web1.command("mariadbd").args(options.split(' ')),
+        &stage.folder.join("mariadb.log"),
+    )?;
     let users = "CREATE USER monitor, locked IDENTIFIED BY 'x'; CREATE USER secure REQUIRE SSL; CREATE DATABASE shop; \
                  GRANT SELECT ON shop.* TO secure";
     await_success(
@@ -218,9 +306,15 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         ]),
     )?;
     let own = [
-        ("type = 'mysql', user = 'secure', database = 'shop', tls = true", Up),
+        (
+            "type = 'mysql', user = 'secure', database = 'shop', tls = true",
+            Up,
+        ),
         ("type = 'mysql', user = 'secure', database = 'shop'", Down),
-        ("type = 'mysql', user = 'secure', database = 'missing', tls = true", Down),
+        (
+            "type = 'mysql', user = 'secure', database = 'missing', tls = true",
+            Down,
+        ),
     ];
     expect_own(&stage, 3306, &own)?;
     let cases = [
@@ -258,7 +352,8 @@ anvil unix - - n - 1 anvil
 proxymap unix - - n - - proxymap
 ";
 
-/// Debian's Postfix can't be installed beside another mail server. So `tests/run` unpacks it, and names the folder in this variable.
+/// Debian's Postfix can't be installed beside another mail server. So `tests/run` unpacks it, and
+/// names the folder in this variable.
 const POSTFIX_ROOT: &str = "CHINTHE_POSTFIX";
 
 pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
@@ -282,15 +377,27 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         .succeed()?;
     fs::write(
         folder.join("main.cf"),
-        POSTFIX.replace("FOLDER", &folder.to_string_lossy()).replace("ROOT", &root.to_string_lossy()),
+        POSTFIX
+            .replace("FOLDER", &folder.to_string_lossy())
+            .replace("ROOT", &root.to_string_lossy()),
     )?;
     fs::write(folder.join("master.cf"), POSTFIX_SERVICES)?;
-    let mut master = stage.lab.machine("web1")?.command(root.join("usr/lib/postfix/sbin/master"));
-    master.arg("-c").arg(&folder).env("LD_LIBRARY_PATH", root.join("usr/lib/postfix"));
+    let mut master = stage
+        .lab
+        .machine("web1")?
+        .command(root.join("usr/lib/postfix/sbin/master"));
+    master
+        .arg("-c")
+        .arg(&folder)
+        .env("LD_LIBRARY_PATH", root.join("usr/lib/postfix"));
     let server = run(&mut master, &folder.join("log"))?;
     let cases = [
         ("option smtpchk", 25, Up),
-        ("option smtpchk EHLO a.example | server check send-proxy", 26, Up),
+        (
+            "option smtpchk EHLO a.example | server check send-proxy",
+            26,
+            Up,
+        ),
         ("option smtpchk | server check send-proxy-v2", 26, Up),
         ("option smtpchk", 26, Down),
         ("option smtpchk", 27, Down),

@@ -1,8 +1,9 @@
-//! The table: a part of haproxy.cfg or keepalived.conf, the script of its server, and the verdict of both programs.
+//! The table: a part of haproxy.cfg or keepalived.conf, the script of its server, and the verdict
+//! of both programs.
 //!
-//! ` | ` separates lines. `PORT` is the server's port, and `PORT2` and `ADDRESS2` are other places of the same server.
-//! `PEM` is a file with a key and its
-//! certificate. `COMMAND` is a program that gets its exit status from the server.
+//! ` | ` separates lines. `PORT` is the server's port, and `PORT2` and `ADDRESS2` are other places
+//! of the same server. `PEM` is a file with a key and its certificate. `COMMAND` is a program that
+//! gets its exit status from the server.
 
 use super::Verdict::{self, Down, Drained, Up};
 use super::script::Act::{self, Close, Pause, Read, Repeat, Reset, Send, Tls};
@@ -24,10 +25,19 @@ macro_rules! acts {
 /// The server accepts connections. Its program need not see them.
 const LISTENS: Option<Script> = Some(&[]);
 
-const OK: Act = Send(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nX-Role: primary, first\r\n\r\nready");
+const OK: Act =
+    Send(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nX-Role: primary, first\r\n\r\nready");
 const GOOD: &[Act] = &[Read, OK, Close];
-const BAD: &[Act] = &[Read, Send(b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"), Close];
-const MISSING: &[Act] = &[Read, Send(b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n"), Close];
+const BAD: &[Act] = &[
+    Read,
+    Send(b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"),
+    Close,
+];
+const MISSING: &[Act] = &[
+    Read,
+    Send(b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n"),
+    Close,
+];
 const WEB: Option<Script> = Some(&[GOOD]);
 const SECURE_WEB: Option<Script> = Some(&[&[Tls, Read, OK, Close]]);
 const STATUS: Act = Send(b"HTTP/1.1 200 OK\r\n");
@@ -35,11 +45,18 @@ const UNTIL_END: Act = Send(b"HTTP/1.0 200 OK\r\n\r\nready");
 const ALERT: Act = Send(b"\x15\x03\x03\x00\x02\x02\x28");
 const SUCCEEDS: &[Act] = &[Read, Send(b"0\n")];
 const FAILS: &[Act] = &[Read, Send(b"1\n")];
-const MAIL: Option<Script> = acts![Send(b"220 a\r\n"), Read, Send(b"250 a\r\n"), Read, Send(b"221 a\r\n")];
+const MAIL: Option<Script> = acts![
+    Send(b"220 a\r\n"),
+    Read,
+    Send(b"250 a\r\n"),
+    Read,
+    Send(b"221 a\r\n")
+];
 const MYSQL_GREETING: Act = Send(b"\x05\0\0\0\x0a8.0\0");
 const MYSQL_OK: Act = Send(b"\x03\0\0\x02\0\0\0");
 
-/// A line that begins with `defaults` is in that section. Without a `server` line, the server has only `check`.
+/// A line that begins with `defaults` is in that section. Without a `server` line, the server has
+/// only `check`.
 #[rustfmt::skip]
 pub(super) const HAPROXY: &[Row] = &[
     // Where a check connects, and how it begins.
@@ -235,7 +252,8 @@ pub(super) const HAPROXY: &[Row] = &[
     // Commands.
     ("option external-check | external-check command COMMAND | external-check path /bin | server check maxconn 7 id 9", Some(&[SUCCEEDS]), Up),
     ("defaults option external-check | defaults external-check command COMMAND | defaults external-check path /sbin | server check port 9", Some(&[FAILS]), Down),
-    // Agents. The health check goes to the web server of the lab, so that the script is for the agent alone.
+    // Agents. The health check goes to the web server of the lab, so that the script is for the
+    // agent alone.
     ("server check port 80 weight 100 agent-check agent-port PORT2", acts![Send(b"up 100%\r\n")], Up),
     ("server check port 80 agent-check agent-port PORT2 agent-send a", answers![Send(b"DOWN #b\n")], Down),
     ("server agent-check agent-addr ADDRESS2 agent-port PORT", acts![Send(b"drain\n")], Drained),

@@ -16,7 +16,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
-/// What the server does next on a connection. After the last act it reads until the client closes the connection.
+/// What the server does next on a connection. After the last act it reads until the client closes
+/// the connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Act {
     /// Waits for some bytes.
@@ -29,11 +30,13 @@ pub(super) enum Act {
     /// Ends its side of the TCP connection, without a `close_notify` of TLS.
     Close,
     Reset,
-    /// A handshake of TLS. The record has the name of the server, the protocol, and whether the client has a certificate.
+    /// A handshake of TLS. The record has the name of the server, the protocol, and whether the
+    /// client has a certificate.
     Tls,
 }
 
-/// The acts of one connection after the other. Further connections get no answer and no record, so the verdict stays.
+/// The acts of one connection after the other. Further connections get no answer and no record, so
+/// the verdict stays.
 pub(super) type Script = &'static [&'static [Act]];
 
 pub(super) struct Server {
@@ -43,16 +46,20 @@ pub(super) struct Server {
     records: Mutex<BTreeMap<IpAddr, Vec<Option<String>>>>,
 }
 
-/// The settings of TLS with the key and the certificate in one file. The certificate is also the authority for clients.
+/// The settings of TLS with the key and the certificate in one file. The certificate is also the
+/// authority for clients.
 #[expect(deprecated, reason = "the tests need no post-quantum algorithms")]
 pub(super) fn tls_config(file: &Path) -> Result<Arc<ServerConfig>, Box<dyn Error>> {
-    let (provider, certificate) =
-        (Arc::new(rustls::crypto::ring::default_provider()), CertificateDer::from_pem_file(file)?);
+    let (provider, certificate) = (
+        Arc::new(rustls::crypto::ring::default_provider()),
+        CertificateDer::from_pem_file(file)?,
+    );
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider))
         .allow_unauthenticated();
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder =
+        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = builder
         .with_client_cert_verifier(clients.build()?)
         .with_single_cert(vec![certificate], PrivateKeyDer::from_pem_file(file)?)?;
@@ -67,10 +74,15 @@ impl Server {
         tls: &Arc<ServerConfig>,
         places: [(&Machine, u16); 3],
     ) -> io::Result<Arc<Self>> {
-        let server = Arc::new(Self { script, tls: Arc::clone(tls), records: Mutex::default() });
+        let server = Arc::new(Self {
+            script,
+            tls: Arc::clone(tls),
+            records: Mutex::default(),
+        });
         for (machine, port) in places {
-            let listener =
-                machine.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+            let listener = machine
+                .namespace()
+                .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
             let server = Arc::clone(&server);
             thread::spawn(move || {
                 while let Ok((stream, client)) = listener.accept() {
@@ -83,7 +95,9 @@ impl Server {
             });
         }
         let (machine, port) = places[0];
-        let socket = machine.namespace().within(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+        let socket = machine
+            .namespace()
+            .within(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
         let own = Arc::clone(&server);
         thread::spawn(move || {
             let mut datagram = [0; 1024];
@@ -92,15 +106,24 @@ impl Server {
                 if let Some([Act::Send(answer)]) = own.script.get(number) {
                     let _ = socket.send_to(answer, client);
                 }
-                own.finish(client.ip(), number, datagram[..length].escape_ascii().to_string());
+                own.finish(
+                    client.ip(),
+                    number,
+                    datagram[..length].escape_ascii().to_string(),
+                );
             }
         });
         Ok(server)
     }
 
-    /// What a client has sent on each connection of the script. `None` until all of them have ended.
+    /// What a client has sent on each connection of the script. `None` until all of them have
+    /// ended.
     pub(super) fn records(&self, client: &Machine) -> Option<Vec<String>> {
-        let all = self.lock().get(&client.address().into()).cloned().unwrap_or_default();
+        let all = self
+            .lock()
+            .get(&client.address().into())
+            .cloned()
+            .unwrap_or_default();
         all.get(..self.script.len())?.iter().cloned().collect()
     }
 
@@ -134,9 +157,13 @@ impl Server {
             received[11..43].fill(0);
         }
         let text = received.escape_ascii().to_string();
-        let Ok(own) = socket.local_addr() else { return text };
-        let text =
-            text.replace(&format!("{} {} {} ", client.ip(), own.ip(), client.port()), "CLIENT SERVER PORT ");
+        let Ok(own) = socket.local_addr() else {
+            return text;
+        };
+        let text = text.replace(
+            &format!("{} {} {} ", client.ip(), own.ip(), client.port()),
+            "CLIENT SERVER PORT ",
+        );
         format!("{own} {handshake}{text}")
     }
 
@@ -166,12 +193,17 @@ impl Server {
                 Act::Close => drop(socket.shutdown(Shutdown::Write)),
                 Act::Reset => return Ok(SockRef::from(socket).set_linger(Some(Duration::ZERO))?),
                 Act::Tls => {
-                    let mut tls = StreamOwned::new(ServerConnection::new(Arc::clone(&self.tls))?, socket);
+                    let mut tls =
+                        StreamOwned::new(ServerConnection::new(Arc::clone(&self.tls))?, socket);
                     let outcome = tls.conn.complete_io(&mut tls.sock);
-                    let (name, protocol) =
-                        (tls.conn.server_name(), tls.conn.alpn_protocol().map(String::from_utf8_lossy));
-                    *handshake =
-                        format!("TLS {name:?} {protocol:?} {} ", tls.conn.peer_certificates().is_some());
+                    let (name, protocol) = (
+                        tls.conn.server_name(),
+                        tls.conn.alpn_protocol().map(String::from_utf8_lossy),
+                    );
+                    *handshake = format!(
+                        "TLS {name:?} {protocol:?} {} ",
+                        tls.conn.peer_certificates().is_some()
+                    );
                     outcome?;
                     stream = Box::new(tls);
                 }

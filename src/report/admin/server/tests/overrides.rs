@@ -17,7 +17,9 @@ const DRAIN: &str = r#"{"target":{"node":"ha1"},"state":"drain","for":"30m"}"#;
 pub(super) fn drained(node: &str) -> OverrideList {
     OverrideList {
         entries: vec![OverrideEntry {
-            target: OverrideTarget::Node { node: node.to_owned() },
+            target: OverrideTarget::Node {
+                node: node.to_owned(),
+            },
             setting: OverrideSetting::State(AdminState::Drain),
             since: "2026-11-22T10:00:00Z".parse().expect("a valid timestamp"),
             expires: None,
@@ -26,9 +28,12 @@ pub(super) fn drained(node: &str) -> OverrideList {
     }
 }
 
-/// A daemon that knows only the node `ha1`. It drops requests for `dropped`, and never answers those for `busy`.
+/// A daemon that knows only the node `ha1`. It drops requests for `dropped`, and never answers
+/// those for `busy`.
 pub(super) fn set(request: &OverrideRequest) -> oneshot::Receiver<OverrideResult> {
-    let OverrideTarget::Node { node } = &request.target else { panic!("the tests use only nodes") };
+    let OverrideTarget::Node { node } = &request.target else {
+        panic!("the tests use only nodes")
+    };
     let (sender, receiver) = oneshot::channel();
     let _ = match node.as_str() {
         "ha1" => sender.send(Ok(drained(node))),
@@ -38,17 +43,25 @@ pub(super) fn set(request: &OverrideRequest) -> oneshot::Receiver<OverrideResult
             std::mem::forget(sender);
             return receiver;
         }
-        other => sender.send(Err(OverrideRefused::UnknownTarget(format!("there is no node `{other}`")))),
+        other => sender.send(Err(OverrideRefused::UnknownTarget(format!(
+            "there is no node `{other}`"
+        )))),
     };
     receiver
 }
 
 pub(super) fn with_token(name: &str) -> Server {
-    Server::with(name, Limits::default(), TestDaemon::default(), Some(token(name)))
+    Server::with(
+        name,
+        Limits::default(),
+        TestDaemon::default(),
+        Some(token(name)),
+    )
 }
 
 fn token(name: &str) -> Token {
-    let path = std::env::temp_dir().join(format!("chinthe-admin-token-{name}-{}", std::process::id()));
+    let path =
+        std::env::temp_dir().join(format!("chinthe-admin-token-{name}-{}", std::process::id()));
     fs::write(&path, format!("{TOKEN}\n")).expect("a temporary file can be written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file is ours");
     let token = Token::new(&read_token(&path, fs::File::open(&path)).expect("a valid token"));
@@ -82,7 +95,10 @@ fn over_the_socket_no_token_is_needed() {
     let server = Server::start("change");
     let reply = server.send_to_socket(&post("", DRAIN));
     assert!(is_ok(&reply), "{reply}");
-    assert_eq!(serde_json::from_str::<OverrideList>(body(&reply)).expect("a list"), drained("ha1"));
+    assert_eq!(
+        serde_json::from_str::<OverrideList>(body(&reply)).expect("a list"),
+        drained("ha1")
+    );
 }
 
 #[test]
@@ -90,7 +106,10 @@ fn all_clients_can_read_the_overrides() {
     let server = Server::start("list");
     let reply = server.get(PATH);
     assert!(is_ok(&reply), "{reply}");
-    assert_eq!(serde_json::from_str::<OverrideList>(body(&reply)).expect("a list"), drained("ha1"));
+    assert_eq!(
+        serde_json::from_str::<OverrideList>(body(&reply)).expect("a list"),
+        drained("ha1")
+    );
     let put = server.send(&post("", DRAIN).replacen("POST", "PUT", 1));
     assert_eq!(problem_status(&put), 405);
     assert!(put.contains("allow: GET, HEAD, POST\r\n"), "{put}");
@@ -134,9 +153,18 @@ fn the_nodes_own_page_can_change_something_with_the_token_over_tcp() {
     let server = with_token("own-origin");
     let own = format!("Authorization: Bearer {TOKEN}\r\nOrigin: http://x\r\n");
     assert!(is_ok(&server.send(&post(&own, DRAIN))));
-    assert_eq!(problem_status(&server.send(&post("Origin: http://x\r\n", DRAIN))), 401);
-    assert_eq!(problem_status(&server.send_to_socket(&post(&own, DRAIN))), 403);
-    assert_eq!(problem_status(&server.send(&post(&own.replace("http://x", "https://x"), DRAIN))), 403);
+    assert_eq!(
+        problem_status(&server.send(&post("Origin: http://x\r\n", DRAIN))),
+        401
+    );
+    assert_eq!(
+        problem_status(&server.send_to_socket(&post(&own, DRAIN))),
+        403
+    );
+    assert_eq!(
+        problem_status(&server.send(&post(&own.replace("http://x", "https://x"), DRAIN))),
+        403
+    );
 }
 
 #[test]
@@ -144,7 +172,10 @@ fn other_web_pages_cannot_change_anything() {
     let server = with_token("origin");
     let headers = format!("Authorization: Bearer {TOKEN}\r\nOrigin: http://127.0.0.1:7781\r\n");
     assert_eq!(problem_status(&server.send(&post(&headers, DRAIN))), 403);
-    assert_eq!(problem_status(&server.send_to_socket(&post("Origin: null\r\n", DRAIN))), 403);
+    assert_eq!(
+        problem_status(&server.send_to_socket(&post("Origin: null\r\n", DRAIN))),
+        403
+    );
     // A form of any page can send this type.
     let plain = post("", DRAIN).replace("application/json", "text/plain");
     assert_eq!(problem_status(&server.send_to_socket(&plain)), 415);
@@ -159,7 +190,11 @@ fn a_request_that_fails_gets_a_problem_with_the_reason() {
         ("{".to_owned(), 400, "EOF"),
         ("\u{0}\u{ff}".to_owned(), 400, "expected value"),
         ("[".repeat(4000), 400, ""),
-        (r#"{"target":{"node":"ha1"}}"#.to_owned(), 400, "`state` or `weight`"),
+        (
+            r#"{"target":{"node":"ha1"}}"#.to_owned(),
+            400,
+            "`state` or `weight`",
+        ),
         (drain("ha9"), 404, "there is no node `ha9`"),
         (drain("full"), 503, "maximum number of overrides"),
         (drain("dropped"), 503, "try again"),
@@ -195,7 +230,9 @@ fn a_daemon_that_does_not_answer_in_time_is_a_problem() {
 fn a_client_that_never_completes_its_body_is_disconnected() {
     let server = Server::with_limits("body", short_timeout());
     let mut stream = server.connect_to_socket();
-    stream.write_all(&post("", DRAIN).as_bytes()[..150]).expect("the server reads");
+    stream
+        .write_all(&post("", DRAIN).as_bytes()[..150])
+        .expect("the server reads");
     assert_eq!(read_all(&mut stream), "");
 }
 
@@ -209,12 +246,29 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     };
     let socket = Target::Socket(server.socket.clone());
     let tcp = Target::Tcp("127.0.0.1".to_owned(), server.port);
-    assert_eq!(set_override(&socket, None, &drain("ha1")).expect("it is set"), drained("ha1"));
-    assert_eq!(set_override(&tcp, Some(TOKEN), &drain("ha1")).expect("it is set"), drained("ha1"));
+    assert_eq!(
+        set_override(&socket, None, &drain("ha1")).expect("it is set"),
+        drained("ha1")
+    );
+    assert_eq!(
+        set_override(&tcp, Some(TOKEN), &drain("ha1")).expect("it is set"),
+        drained("ha1")
+    );
     let refused = set_override(&tcp, None, &drain("ha1")).expect_err("the token is missing");
-    assert!(refused.to_string().contains("refuses: a token is required"), "{refused}");
+    assert!(
+        refused.to_string().contains("refuses: a token is required"),
+        "{refused}"
+    );
     let report = chinthe_config::ErrorReport::from(refused).to_string();
-    assert!(report.contains("\nhint: give the file with the token: `--token-file"), "{report}");
+    assert!(
+        report.contains("\nhint: give the file with the token: `--token-file"),
+        "{report}"
+    );
     let unknown = set_override(&socket, None, &drain("ha9")).expect_err("there is no such node");
-    assert!(unknown.to_string().ends_with("refuses: there is no node `ha9`"), "{unknown}");
+    assert!(
+        unknown
+            .to_string()
+            .ends_with("refuses: there is no node `ha9`"),
+        "{unknown}"
+    );
 }

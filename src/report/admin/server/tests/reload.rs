@@ -11,7 +11,10 @@ pub(super) fn reload(operator: &str, cluster: bool) -> oneshot::Receiver<ReloadR
     let (sender, receiver) = oneshot::channel();
     let _ = sender.send(match (operator.ends_with(" over the socket"), cluster) {
         (true, true) => Ok(reloaded()),
-        (true, false) => Ok(Reloaded { others: [].into(), ..reloaded() }),
+        (true, false) => Ok(Reloaded {
+            others: [].into(),
+            ..reloaded()
+        }),
         (false, _) => Err(chinthe_config::ErrorReport::from_lines(REPORT)),
     });
     receiver
@@ -37,8 +40,16 @@ fn post(headers: &str, body: &str) -> String {
 fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
     let server = Server::start("reload");
     let target = Target::Socket(server.socket.clone());
-    assert_eq!(crate::admin::reload(&target, None, true).expect("it is reloaded"), reloaded());
-    assert!(crate::admin::reload(&target, None, false).expect("it is reloaded").others.is_empty());
+    assert_eq!(
+        crate::admin::reload(&target, None, true).expect("it is reloaded"),
+        reloaded()
+    );
+    assert!(
+        crate::admin::reload(&target, None, false)
+            .expect("it is reloaded")
+            .others
+            .is_empty()
+    );
 }
 
 #[test]
@@ -55,10 +66,17 @@ fn the_client_gets_the_whole_report_about_an_invalid_file() {
 fn a_reload_over_tcp_needs_the_token() {
     let server = overrides::with_token("reload-token");
     assert_eq!(problem_status(&server.send(&post("", ""))), 401);
-    assert_eq!(problem_status(&Server::start("reload-tokenless").send(&post("", ""))), 403);
+    assert_eq!(
+        problem_status(&Server::start("reload-tokenless").send(&post("", ""))),
+        403
+    );
     let bearer = format!("Authorization: Bearer {}\r\n", overrides::TOKEN);
     assert_eq!(problem_status(&server.send(&post(&bearer, ""))), 422);
-    assert_eq!(problem_status(&server.send(&post(&bearer, "the file"))), 400, "a node reads its own file");
+    assert_eq!(
+        problem_status(&server.send(&post(&bearer, "the file"))),
+        400,
+        "a node reads its own file"
+    );
     let foreign_page = format!("{bearer}Origin: http://elsewhere\r\n");
     assert_eq!(problem_status(&server.send(&post(&foreign_page, ""))), 403);
 }
