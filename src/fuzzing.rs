@@ -161,7 +161,8 @@ fn read_vrrp(data: &[u8]) {
 
 fn example_envelope(node: u8) -> Envelope {
     let keyring = Keyring::new(&[7; 32], "myweb");
-    let (id, incarnation) = (MemberId(node.into()), Incarnation([node; 16]));
+    let id = MemberId(node.into());
+    let incarnation = Incarnation([node; 16]);
     Envelope::new(keyring, Channel::Advertisement, id, incarnation, [node; 32])
 }
 
@@ -190,7 +191,8 @@ fn run_core(data: &[u8]) {
     let backend = core.services()[0].backends()[0].id();
     let service = core.services()[0].id();
     let address: SocketAddr = ([192, 168, 56, 11], 80).into();
-    let (mut now, mut rest) = (START, data);
+    let mut now = START;
+    let mut rest = data;
     while let Some((kind, more)) = rest.split_first() {
         rest = more;
         let flag = kind & 0x80 == 0;

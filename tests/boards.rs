@@ -186,7 +186,8 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
     for (file, board) in boards() {
         for panel in panels(&board) {
             for target in list(&panel["targets"]) {
-                let (title, query) = (text(&panel["title"]), text(&target["expr"]));
+                let title = text(&panel["title"]);
+                let query = text(&target["expr"]);
                 assert_eq!(
                     target["datasource"]["uid"], "${datasource}",
                     "{file}: {title}"
@@ -314,10 +315,8 @@ fn every_alert_fires_in_a_test() {
 fn no_tile_is_green_without_data() {
     for (file, board) in boards() {
         for panel in panels(&board).filter(|panel| panel["type"] == "stat") {
-            let (title, defaults) = (
-                format!("{file}: {}", panel["title"]),
-                &panel["fieldConfig"]["defaults"],
-            );
+            let title = format!("{file}: {}", panel["title"]);
+            let defaults = &panel["fieldConfig"]["defaults"];
             // Grafana gives a tile without data the colour of the first step.
             assert_eq!(
                 defaults["thresholds"]["steps"][0]["color"], "gray",
@@ -344,7 +343,8 @@ fn no_panel_falls_into_a_trap_of_the_code_that_draws_it() {
     let mut traps = Vec::new();
     for (file, board) in boards() {
         for panel in panels(&board) {
-            let (defaults, kind) = (&panel["fieldConfig"]["defaults"], text(&panel["type"]));
+            let defaults = &panel["fieldConfig"]["defaults"];
+            let kind = text(&panel["type"]);
             let targets = || list(&panel["targets"]);
             let mut check = |is_trapped: bool, trap: &str| {
                 traps.extend(is_trapped.then(|| format!("{file}: {}: {trap}", panel["title"])));

@@ -319,7 +319,8 @@ fn a_scrape_configuration_can_be_added_to_an_existing_file() {
     let folder =
         std::env::temp_dir().join(format!("chinthe-cli-prometheus-{}", std::process::id()));
     fs::create_dir_all(&folder).expect("a temporary folder can be created");
-    let (config, file) = (folder.join("chinthe.toml"), folder.join("prometheus.yml"));
+    let config = folder.join("chinthe.toml");
+    let file = folder.join("prometheus.yml");
     let listen = "[admin]\nlisten = \"0.0.0.0:7781\"\n";
     fs::write(
         &config,
@@ -402,10 +403,8 @@ fn help_does_not_list_internal_commands() {
 
 #[test]
 fn reload_prints_the_changes_or_the_report_of_the_node() {
-    let (accepts, refuses) = (
-        Node::start("reload", READY),
-        Node::start("no-reload", NOT_READY),
-    );
+    let accepts = Node::start("reload", READY);
+    let refuses = Node::start("no-reload", NOT_READY);
     let output = run(&["reload", "--socket", accepts.path()]);
     assert_eq!(exit_status(&output), 0);
     assert_eq!(
@@ -451,7 +450,8 @@ fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_reques
         assert_eq!(exit_status(&output), 0, "{output:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    let (short, verbose) = (report(&[]), report(&["--verbose"]));
+    let short = report(&[]);
+    let verbose = report(&["--verbose"]);
     let starts: Vec<&str> = short
         .lines()
         .filter_map(|line| line.split(':').next())

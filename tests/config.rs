@@ -85,10 +85,8 @@ fn a_valid_file_has_no_errors_and_no_warnings() {
 fn the_proxy_serves_a_udp_service_with_forward_kernel_after_one_warning() {
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'udp' }\n\
                    backend = [{ name = 'a', address = '192.0.2.11:53' }]\n";
-    let (proxied, forwarded) = (
-        format!("{GOOD}{service}"),
-        format!("{GOOD}{service}forward = 'kernel'\n"),
-    );
+    let proxied = format!("{GOOD}{service}");
+    let forwarded = format!("{GOOD}{service}forward = 'kernel'\n");
     assert_eq!(valid(&forwarded).services, valid(&proxied).services);
     let warnings = lints(&forwarded);
     assert!(
@@ -315,7 +313,9 @@ fn track_refers_to_services_and_checks() {
         checks,
         ..
     } = good();
-    let (track, service, check) = (&vips[0].track, &services[0], &checks[0]);
+    let track = &vips[0].track;
+    let service = &services[0];
+    let check = &checks[0];
     assert_eq!(
         track[0],
         Track {

@@ -108,10 +108,8 @@ fn assert_no_mistakes(mut find: impl FnMut(&Page) -> Vec<String>) {
 /// Compares the generated part `name` of a file. If it is out of date, writes the new file beside
 /// the build.
 fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
-    let (begin, end) = (
-        format!("<!-- {name}: generated"),
-        format!("<!-- end of {name} -->"),
-    );
+    let begin = format!("<!-- {name}: generated");
+    let end = format!("<!-- end of {name} -->");
     let start = text.find(&begin).expect("the part has a begin");
     let start = start + text[start..].find('\n').expect("the comment ends") + 1;
     let stop = text.find(&end).expect("the part has an end");

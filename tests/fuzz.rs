@@ -25,7 +25,8 @@ impl Random {
     /// Changes some bytes, or copies, removes or adds a piece from another input.
     fn change(&mut self, data: &mut Vec<u8>, other: &[u8]) {
         for _ in 0..=self.below(4) {
-            let (at, length) = (self.below(data.len() + 1), self.below(32));
+            let at = self.below(data.len() + 1);
+            let length = self.below(32);
             let end = (at + length).min(data.len());
             let from = self.below(other.len() + 1);
             let piece = other[from..(from + length).min(other.len())].to_vec();
@@ -66,7 +67,9 @@ fn no_input_makes_a_target_panic() {
         for input in &inputs {
             run(target, input);
         }
-        let (mut random, started, mut runs) = (Random(0x9e37_79b9), Instant::now(), 0);
+        let mut random = Random(0x9e37_79b9);
+        let started = Instant::now();
+        let mut runs = 0;
         while started.elapsed() < DURATION {
             let mut data = inputs[random.below(inputs.len())].clone();
             let other = random.below(inputs.len());

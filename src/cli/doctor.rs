@@ -36,10 +36,8 @@ fn summary(findings: &[Finding]) -> String {
     };
     let plural =
         |count: usize, word: &str| format!("{count} {word}{}", if count == 1 { "" } else { "s" });
-    let (errors, warnings) = (
-        plural(count(Level::Error), "error"),
-        plural(count(Level::Warning), "warning"),
-    );
+    let errors = plural(count(Level::Error), "error");
+    let warnings = plural(count(Level::Warning), "warning");
     match count(Level::Skipped) {
         0 => format!("{errors}, {warnings}"),
         skipped => format!("{errors}, {warnings}, {} skipped", plural(skipped, "check")),

@@ -32,10 +32,12 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
 /// Prints events until the reader closes the pipe. Connects again after an error, unless no event
 /// has arrived before.
 fn follow(target: &Target, arguments: &EventsArguments) -> Result<(), ErrorReport> {
-    let (mut last_id, mut reported) = (0, false);
+    let mut last_id = 0;
+    let mut reported = false;
     loop {
         let result = follow_events(target, last_id, |event| {
-            (last_id, reported) = (event.id, false);
+            last_id = event.id;
+            reported = false;
             match line(&event, arguments).map_or(Ok(true), |line| print_if_open(&line)) {
                 Ok(true) => ControlFlow::Continue(()),
                 Ok(false) | Err(_) => ControlFlow::Break(()),

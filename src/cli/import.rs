@@ -180,7 +180,8 @@ mod tests {
     #[test]
     fn an_existing_file_or_link_is_never_replaced() {
         let folder = Folder::new("existing");
-        let (path, link) = (folder.0.join("chinthe.toml"), folder.0.join("link.toml"));
+        let path = folder.0.join("chinthe.toml");
+        let link = folder.0.join("link.toml");
         write(&path, "new").expect("it can be written");
         std::os::unix::fs::symlink(&path, &link).expect("a link can be created");
         for existing in [&path, &link] {

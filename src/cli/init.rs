@@ -28,7 +28,8 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
     }
     let text = configuration(arguments)?;
     let (config, node) = check(&text)?;
-    let (secret_file, first) = (config::secret_path(&config), &arguments.node[0].0);
+    let secret_file = config::secret_path(&config);
+    let first = &arguments.node[0].0;
     if secret_file.symlink_metadata().is_ok() {
         print_report(&format!("kept the secret in `{}`\n", secret_file.display()))?;
     } else {
@@ -67,10 +68,8 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
         "\nRun the firewall commands above, if there are any. Then start this node:\n  sudo systemctl enable --now chinthe\n",
     )?;
     if node == *first && arguments.node.len() > 1 {
-        let (words, secret_file) = (
-            std::env::args().skip(1).collect::<Vec<_>>().join(" "),
-            secret_file.display(),
-        );
+        let words = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
+        let secret_file = secret_file.display();
         print_report(&format!(
             "\nUntil the other nodes run, errors about them are normal. On each of them, run:\n  sudo chinthe {words}\n\
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"

@@ -48,7 +48,8 @@ pub(super) fn write_manual(folder: &Path) -> Result<(), ErrorReport> {
 }
 
 fn write_pages(folder: &Path) -> io::Result<()> {
-    let (commands, files) = (folder.join("man1"), folder.join("man5"));
+    let commands = folder.join("man1");
+    let files = folder.join("man5");
     fs::create_dir_all(&commands)?;
     fs::create_dir_all(&files)?;
     let mut program = Arguments::command();

@@ -61,7 +61,8 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     })?;
     let path = config::secret_path(&config);
     let second = config::next_secret_path(&path);
-    let (current, new) = (read(&path)?, read(&arguments.file)?);
+    let current = read(&path)?;
+    let new = read(&arguments.file)?;
     let cannot_write = |error: io::Error| {
         Failure::new(
             format!("cannot change `{}`: {error}", second.display()),
@@ -183,7 +184,8 @@ fn wait_for_all(
     verb: &str,
     is_done: impl Fn(&[u32]) -> bool,
 ) -> Result<(), ErrorReport> {
-    let (began, mut reported) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut reported = String::new();
     while began.elapsed() < TIMEOUT {
         std::thread::park_timeout(POLL_INTERVAL);
         let (_, status) = admin::fetch_status(target)?;

@@ -76,7 +76,8 @@ impl Screen {
             return line.to_owned();
         }
         let indent = line.len() - line.trim_start().len() + 2;
-        let (mut wrapped, mut column) = (String::new(), 0);
+        let mut wrapped = String::new();
+        let mut column = 0;
         for word in line.split_inclusive(' ') {
             let length = word.trim_end().chars().count();
             if length > 0 && column > indent && column + length > self.width {

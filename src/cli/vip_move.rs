@@ -289,14 +289,13 @@ mod tests {
 
     #[test]
     fn a_command_waits_until_all_its_vips_have_moved_or_cannot_move() {
-        let (drained, ready) = (Goal::Drained("ha1".into()), Goal::Ready("ha1".into()));
-        let (moved, home) = (
-            Goal::Moved {
-                vip: "v2".into(),
-                node: "ha2".into(),
-            },
-            Goal::Home("v2".into()),
-        );
+        let drained = Goal::Drained("ha1".into());
+        let ready = Goal::Ready("ha1".into());
+        let moved = Goal::Moved {
+            vip: "v2".into(),
+            node: "ha2".into(),
+        };
+        let home = Goal::Home("v2".into());
         for (goal, before, now, expected) in [
             (&drained, "Hc", "Hc", "waits"),
             (&drained, "Hc", "-c", "waits"),

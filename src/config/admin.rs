@@ -43,14 +43,10 @@ pub enum Access {
 }
 
 pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
-    let (listen, port) = (
-        section.get(key::ADMIN_LISTEN),
-        section.get(key::ADMIN_NODE_PORT),
-    );
-    let (access, certificate) = (
-        section.get(key::ADMIN_NODE_ACCESS),
-        section.get(key::ADMIN_CERTIFICATE_FILE),
-    );
+    let listen = section.get(key::ADMIN_LISTEN);
+    let port = section.get(key::ADMIN_NODE_PORT);
+    let access = section.get(key::ADMIN_NODE_ACCESS);
+    let certificate = section.get(key::ADMIN_CERTIFICATE_FILE);
     // Otherwise the file would suggest a protection that no listener has.
     for (key, is_set, needed) in [
         (

@@ -256,7 +256,8 @@ pub struct Difference {
 /// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
 /// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {
-    let (before, after) = (&before.values, &after.values);
+    let before = &before.values;
+    let after = &after.values;
     let mut found = Difference::default();
     let mut in_both = BTreeMap::new();
     // Whether a named table is in both configurations. Tables that exist once always are.
@@ -265,7 +266,8 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
         name.is_empty() || in_both.entry(table).or_insert_with(names).contains(name)
     };
     for table in ["vip", "check", "service", "service.backend"] {
-        let (old, new) = (before.names(table), after.names(table));
+        let old = before.names(table);
+        let new = after.names(table);
         let added = new.difference(&old).map(|name| (*name, "added"));
         let removed = old.difference(&new).map(|name| (*name, "removed"));
         for (name, how) in added.chain(removed) {

@@ -52,10 +52,8 @@ pub enum CheckKind {
 }
 
 pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
-    let (name, interval) = (
-        section.get(key::CHECK_NAME),
-        section.get(key::CHECK_INTERVAL),
-    );
+    let name = section.get(key::CHECK_NAME);
+    let interval = section.get(key::CHECK_INTERVAL);
     let (key, kind) = kind(section, interval, findings);
     let check = Check {
         id: check_id(&name),

@@ -126,7 +126,8 @@ impl Handle {
             OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
             Mode::empty(),
         )?;
-        let (opened, folder) = (fstat(&entry)?, fstat(&self.0)?);
+        let opened = fstat(&entry)?;
+        let folder = fstat(&self.0)?;
         let is_same = (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino);
         let is_planted = may_be_planted(&named, &folder) || !is_same && is_open_to_others(&folder);
         if !is_planted || !geteuid().is_root() {
@@ -184,11 +185,10 @@ fn resolve(
     mut create: impl FnMut(&Handle, &OsStr) -> io::Result<Handle>,
 ) -> io::Result<(Handle, bool)> {
     let reversed = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
-    let (mut names, mut links) = (reversed(path), 0);
-    let (mut current, mut is_descriptor) = (
-        Handle::at(if path.is_absolute() { "/" } else { "." })?,
-        false,
-    );
+    let mut names = reversed(path);
+    let mut links = 0;
+    let mut current = Handle::at(if path.is_absolute() { "/" } else { "." })?;
+    let mut is_descriptor = false;
     while let Some(name) = names.pop() {
         // The name `/` leads to the root from every directory.
         let entry = match current.any_entry(&name) {

@@ -303,10 +303,8 @@ fn without_times(
 ) -> HealthCheck {
     options.report_unused(findings);
     let (address, port) = target(options, findings);
-    let (header, kind) = (
-        options.get(key::SERVICE_CHECK_SEND_PROXY),
-        kind(options, findings),
-    );
+    let header = options.get(key::SERVICE_CHECK_SEND_PROXY);
+    let kind = kind(options, findings);
     // An agent has the port for itself.
     let (port, agent_port) = if options.kind == CheckType::Agent {
         (None, port)
@@ -525,11 +523,10 @@ fn tls_options(
 ) -> TlsOptions {
     /// Names in DNS and in ALPN have their length in one byte.
     const LONGEST: usize = 253;
-    let (name_key, alpn_key) = (key::SERVICE_CHECK_SERVER_NAME, key::SERVICE_CHECK_ALPN);
-    let (chain_key, key_key) = (
-        key::SERVICE_CHECK_CERTIFICATE_FILE,
-        key::SERVICE_CHECK_KEY_FILE,
-    );
+    let name_key = key::SERVICE_CHECK_SERVER_NAME;
+    let alpn_key = key::SERVICE_CHECK_ALPN;
+    let chain_key = key::SERVICE_CHECK_CERTIFICATE_FILE;
+    let key_key = key::SERVICE_CHECK_KEY_FILE;
     let is_encrypted = match kind {
         HealthCheckKind::Talk { tls: true, .. } => true,
         HealthCheckKind::Talk {
@@ -555,11 +552,9 @@ fn tls_options(
         );
         return TlsOptions::default();
     }
-    let (name, alpn, chain) = (
-        options.get(name_key),
-        options.get(alpn_key),
-        options.get(chain_key),
-    );
+    let name = options.get(name_key);
+    let alpn = options.get(alpn_key);
+    let chain = options.get(chain_key);
     if !options.mentions(chain_key.setting) {
         options.report_any(
             &[key_key.setting],
@@ -604,11 +599,9 @@ fn agent(
     interval: Duration,
     findings: &mut Findings<'_>,
 ) -> Option<AgentCheck> {
-    let (address, send, own_interval) = (
-        key::SERVICE_CHECK_AGENT_ADDRESS,
-        key::SERVICE_CHECK_AGENT_SEND,
-        key::SERVICE_CHECK_AGENT_INTERVAL,
-    );
+    let address = key::SERVICE_CHECK_AGENT_ADDRESS;
+    let send = key::SERVICE_CHECK_AGENT_SEND;
+    let own_interval = key::SERVICE_CHECK_AGENT_INTERVAL;
     if options.kind != CheckType::Agent && !options.mentions(key::SERVICE_CHECK_AGENT_PORT.setting)
     {
         let keys = [address.setting, send.setting, own_interval.setting];
@@ -695,7 +688,8 @@ fn login_name(
 ) -> Option<String> {
     /// More than any of the servers accepts.
     const LONGEST: usize = 128;
-    let (at, key) = (options.get_at(key)?, key.setting);
+    let at = options.get_at(key)?;
+    let key = key.setting;
     // The protocols end the name with a zero byte.
     if at.value.len() > LONGEST || at.value.contains('\0') {
         let message = format!("`{key}`: {} can't be the name of a {key}", shown(&at.value));

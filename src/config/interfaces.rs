@@ -33,10 +33,8 @@ pub fn list() -> Vec<Interface> {
             .position(|interface| interface.name == name)
             .unwrap_or_else(|| {
                 let has = |flag| entry.flags.contains(flag);
-                let (is_up, has_carrier) = (
-                    has(InterfaceFlags::IFF_UP),
-                    has(InterfaceFlags::IFF_RUNNING),
-                );
+                let is_up = has(InterfaceFlags::IFF_UP);
+                let has_carrier = has(InterfaceFlags::IFF_RUNNING);
                 interfaces.push(Interface {
                     name,
                     is_up,

@@ -33,7 +33,8 @@ pub fn load_opened(
 fn not_text(file: &str, bytes: &[u8]) -> Problems {
     let good = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let last = good.rsplit('\n').next().unwrap_or_default();
-    let (line, column) = (good.matches('\n').count() + 1, last.chars().count() + 1);
+    let line = good.matches('\n').count() + 1;
+    let column = last.chars().count() + 1;
     Problems::one(
         file,
         line,
@@ -44,7 +45,8 @@ fn not_text(file: &str, bytes: &[u8]) -> Problems {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    let (text, other_hint) = (error.to_string(), "use the path of a TOML file");
+    let text = error.to_string();
+    let other_hint = "use the path of a TOML file";
     let (reason, hint) = match error.kind() {
         io::ErrorKind::NotFound => (
             "the file doesn't exist",

@@ -27,7 +27,8 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         .iter()
         .map(|section| check(section, findings))
         .collect();
-    let (mut services, mut disabled_services) = (Vec::new(), Vec::new());
+    let mut services = Vec::new();
+    let mut disabled_services = Vec::new();
     for section in file.sections(key::SERVICE) {
         // The mistakes of a disabled service are reported, too.
         let service = service(section, findings);

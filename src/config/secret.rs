@@ -118,7 +118,8 @@ pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, Failu
     }
     let trimmed = bytes.trim_ascii();
     Secret::new(trimmed).ok_or_else(|| {
-        let (path, length) = (path.display(), trimmed.len());
+        let path = path.display();
+        let length = trimmed.len();
         Failure::new(
             format!("the secret {path} has {length} bytes, but needs at least {SHORTEST_SECRET}"),
             "create a new one with `chinthe secret` and copy it to every node",

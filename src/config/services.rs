@@ -163,10 +163,8 @@ pub struct Timeouts {
 }
 
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
-    let (name, timeout) = (
-        section.get(key::SERVICE_NAME),
-        section.section(key::SERVICE_TIMEOUT),
-    );
+    let name = section.get(key::SERVICE_NAME);
+    let timeout = section.section(key::SERVICE_TIMEOUT);
     Service {
         id: service_id(&name),
         name,

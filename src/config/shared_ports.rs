@@ -55,15 +55,14 @@ pub(super) fn share_ports<'s>(
     vips: &[Vip],
     findings: &mut Findings<'_>,
 ) {
-    let (mut seen, mut count) = (Unique::new("shared port"), 0);
+    let mut seen = Unique::new("shared port");
+    let mut count = 0;
     for (service, section) in services.iter_mut().zip(sections) {
         if service.forward == Forward::Kernel {
             continue;
         }
-        let (option, span) = (
-            section.get(key::SERVICE_SHARE_PORT),
-            section.span_of(key::SERVICE_LISTEN),
-        );
+        let option = section.get(key::SERVICE_SHARE_PORT);
+        let span = section.span_of(key::SERVICE_LISTEN);
         // A datagram does not show the listener at which port it has arrived.
         let is_possible = !(service.keep_port && service.transport == Transport::Udp);
         for listen in service.listen.clone() {

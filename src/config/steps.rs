@@ -189,14 +189,16 @@ fn status_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     text.split(',')
         .map(|part| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (code(first)?, code(last)?);
+            let first = code(first)?;
+            let last = code(last)?;
             (first <= last).then_some(first..=last)
         })
         .collect()
 }
 
 fn hex(row: &Section, key: Key<Option<String>>, findings: &mut Findings<'_>) -> Option<Vec<u8>> {
-    let (at, key) = (row.get_at(key)?, key.setting);
+    let at = row.get_at(key)?;
+    let key = key.setting;
     let bytes = bytes_of_hex(&at.value);
     if bytes.is_none() {
         let message = format!("`{key}`: {} is not hexadecimal", shown(&at.value));

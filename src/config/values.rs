@@ -171,7 +171,8 @@ pub(super) fn expects(kind: Kind) -> String {
 
 /// A duration in the file's notation, in the largest unit that gives a whole number.
 pub fn duration_text(duration: Duration) -> String {
-    let (us, ms) = (duration.as_micros(), duration.as_millis());
+    let us = duration.as_micros();
+    let ms = duration.as_millis();
     match ms {
         _ if us == 0 => "0s".into(),
         _ if duration == NEVER => "never".into(),

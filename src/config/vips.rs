@@ -185,7 +185,8 @@ pub struct Track {
 }
 
 pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
-    let (sections, known) = (file.sections(key::VIP), Known::new(file));
+    let sections = file.sections(key::VIP);
+    let known = Known::new(file);
     let mut vips: Vec<Vip> = sections
         .iter()
         .map(|section| vip(section, &known, findings))
@@ -383,7 +384,8 @@ fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'
         let leader = vips[members[0]].clone();
         let mut tracks: Vec<Track> = Vec::new();
         for index in &members {
-            let (vip, section) = (&vips[*index], &sections[*index]);
+            let vip = &vips[*index];
+            let section = &sections[*index];
             check_member(vip, &leader, section, findings);
             for track in &vip.track {
                 match tracks.iter().find(|known| known.what == track.what) {

@@ -37,10 +37,8 @@ impl Vrrp {
 
 pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
     let section = vip.has(key::VIP_VRRP).then(|| vip.section(key::VIP_VRRP))?;
-    let (mut addresses, peers) = (
-        section.get(key::VIP_VRRP_ADDRESSES),
-        section.get(key::VIP_VRRP_PEERS),
-    );
+    let mut addresses = section.get(key::VIP_VRRP_ADDRESSES);
+    let peers = section.get(key::VIP_VRRP_PEERS);
     let own = || positioned_addresses(vip).map(|address| address.value.ip);
     let is_ipv6 = addresses
         .first()

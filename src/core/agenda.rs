@@ -53,14 +53,17 @@ impl Agenda {
 
     pub(super) fn wake(&mut self, vip: usize, now: Time) {
         let entry = &mut self.entries[vip];
-        (entry.woken_at, entry.rests_until, self.rests_until) = (now, Time::ZERO, Time::ZERO);
+        entry.woken_at = now;
+        entry.rests_until = Time::ZERO;
+        self.rests_until = Time::ZERO;
     }
 
     pub(super) fn wake_all(&mut self, now: Time) {
         self.entries
             .iter_mut()
             .for_each(|entry| entry.rests_until = Time::ZERO);
-        (self.woken_at, self.rests_until) = (now, Time::ZERO);
+        self.woken_at = now;
+        self.rests_until = Time::ZERO;
     }
 
     /// The VIPs that need a decision, in their order.

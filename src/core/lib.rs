@@ -278,7 +278,8 @@ impl Core {
                 (self.advertiser.guard, effects.advertise_now) = (guard, true)
             }
             Input::GuardRuns(runs) => {
-                (node.guard_runs, effects.advertise_now) = (runs, true);
+                node.guard_runs = runs;
+                effects.advertise_now = true;
                 // A new guard has to renew the address lifetimes of the draining VIPs at once.
                 for vip in self.vips.iter().filter(|vip| runs && vip.is_draining()) {
                     effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
@@ -379,7 +380,8 @@ impl Core {
         };
         let any_link =
             |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
-        let (had_link, before) = (any_link(&self.vips), self.vips[index].link());
+        let had_link = any_link(&self.vips);
+        let before = self.vips[index].link();
         self.vips[index].candidate.link = Some(state);
         self.vips[index].candidate.mac = mac;
         self.effects.publish_change();
@@ -559,7 +561,8 @@ impl Core {
             settings,
             ..
         } = &mut self.node;
-        (self.apply_overrides_at, self.effects.wakes_all_vips) = (overrides.deadline(now), true);
+        self.apply_overrides_at = overrides.deadline(now);
+        self.effects.wakes_all_vips = true;
         *admin_state = overrides.node(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
         for vip in &mut self.vips {
@@ -596,7 +599,8 @@ impl Core {
         step: impl FnOnce(&mut VipInstance, &Context<'_>),
     ) {
         let vip = &mut self.vips[index];
-        let (summary, was_holding) = (vip.advertised_summary(), vip.is_holding());
+        let summary = vip.advertised_summary();
+        let was_holding = vip.is_holding();
         step(vip, &self.node.context(now));
         if vip.advertised_summary() != summary {
             self.effects.publish_change();

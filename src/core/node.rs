@@ -73,7 +73,8 @@ pub(crate) struct NodeState {
 impl NodeState {
     /// A node that has just started, and the settings of its VIPs.
     pub(crate) fn new(mut settings: Settings, now: Time) -> (Self, Vec<VipSettings>) {
-        let (timing, services) = (settings.timing(), Services::new(&settings));
+        let timing = settings.timing();
+        let services = Services::new(&settings);
         let vips = std::mem::take(&mut settings.vips);
         let vip_ids = vips.iter().map(|vip| vip.id);
         let node = Self {
@@ -114,7 +115,8 @@ impl NodeState {
         self.readiness.reload(settings.expected_peers, timing);
         self.vip_count = settings.vips.len();
         let vips = std::mem::take(&mut settings.vips);
-        (self.settings, self.timing) = (Arc::new(settings), timing);
+        self.settings = Arc::new(settings);
+        self.timing = timing;
         vips
     }
 
@@ -151,7 +153,8 @@ impl NodeState {
             backends_reached: services.reaches_backend(),
             backends_failed: services.has_failed_backend(),
         };
-        let (was_ready, obstacle) = (self.is_ready(), self.readiness.obstacle());
+        let was_ready = self.is_ready();
+        let obstacle = self.readiness.obstacle();
         if self.readiness.update(&facts, now) {
             self.services.start_round(effects);
         }

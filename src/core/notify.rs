@@ -195,7 +195,8 @@ impl Schedule {
 
 impl Runs {
     fn take_due(&mut self, vip: &VipInstance, core: &Core, now: Time) -> Option<Repetition> {
-        let (id, state) = (vip.id(), vip.state());
+        let id = vip.id();
+        let state = vip.state();
         let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
         self.fault_at = self
             .fault_at
@@ -203,7 +204,8 @@ impl Runs {
             .map(|at| at.min(first_results_at.unwrap_or(at)));
         let term = core.members().highest_term(id);
         if vip.is_holding() && term > self.term {
-            (self.term, self.after_conflict) = (term, Some(now + AFTER_CONFLICT));
+            self.term = term;
+            self.after_conflict = Some(now + AFTER_CONFLICT);
         }
         if core.fails_path_checks(id) {
             self.for_path.due_at.get_or_insert(now);
@@ -227,7 +229,8 @@ impl Runs {
         } else {
             return None;
         };
-        (self.running, self.cause) = (Some(now), Some(cause));
+        self.running = Some(now);
+        self.cause = Some(cause);
         let priority = vip.candidacy().effective_priority;
         let transition = Transition {
             vip: id,

@@ -333,20 +333,16 @@ mod tests {
 
     #[test]
     fn the_override_with_the_latest_stamp_applies_in_any_order_of_arrival() {
-        let (early, late) = (
-            set_state(AdminState::Drain, 1, 9),
-            set_state(AdminState::Ready, 2, 1),
-        );
+        let early = set_state(AdminState::Drain, 1, 9);
+        let late = set_state(AdminState::Ready, 2, 1);
         assert_eq!(state_after(&[early, late]), AdminState::Ready);
         assert_eq!(state_after(&[late, early]), AdminState::Ready);
     }
 
     #[test]
     fn of_two_simultaneous_overrides_all_nodes_apply_the_same_one() {
-        let (a, b) = (
-            set_state(AdminState::Drain, 5, 1),
-            set_state(AdminState::Ready, 5, 2),
-        );
+        let a = set_state(AdminState::Drain, 5, 1);
+        let b = set_state(AdminState::Ready, 5, 2);
         assert_eq!(state_after(&[a, b]), AdminState::Ready);
         assert_eq!(state_after(&[b, a]), AdminState::Ready);
     }

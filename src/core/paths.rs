@@ -322,7 +322,8 @@ impl Paths {
             to_next_node,
             planner.to_backends(),
         ];
-        let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
+        let mut before = std::mem::take(&mut self.entries);
+        let last_number = self.last_number;
         for checks in kinds {
             let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
             let shortest = seconds(checks.len() + CHECKS_PER_SECOND - 1);
@@ -412,8 +413,8 @@ impl Paths {
         let own = &mut self.abilities;
         own.served_ports
             .retain(|port| self.failing_ports.contains(port));
-        (own.default_routes, own.has_bgp_session) =
-            (self.host.default_routes, self.host.has_bgp_session);
+        own.default_routes = self.host.default_routes;
+        own.has_bgp_session = self.host.has_bgp_session;
 
         let reports = findings()
             .flat_map(|findings| &findings.closed_ports)
@@ -679,7 +680,8 @@ impl Planner<'_> {
     fn in_rings(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for vip in self.vips {
-            let (id, is_routed) = (vip.id(), vip.settings().is_routed);
+            let id = vip.id();
+            let is_routed = vip.settings().is_routed;
             let next = self.next_in_ring(vip).map(|member| Way::Ring {
                 vip: id,
                 member,

@@ -110,8 +110,8 @@ impl Readiness {
     }
 
     pub(super) fn reload(&mut self, expected_peers: usize, timing: Timing) {
-        (self.expected_peers, self.start_pause) =
-            (expected_peers, SETTLE_TIME.max(timing.hang_timeout));
+        self.expected_peers = expected_peers;
+        self.start_pause = SETTLE_TIME.max(timing.hang_timeout);
     }
 
     fn record_start_progress(&mut self, now: Time) {

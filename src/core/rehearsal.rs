@@ -81,7 +81,8 @@ impl Rehearsal {
             .services
             .iter_mut()
             .for_each(|service| service.path_check = None);
-        let (id, address) = (settings.me, settings.address);
+        let id = settings.me;
+        let address = settings.address;
         let mut incarnation = Incarnation::default();
         incarnation.0[..8].copy_from_slice(&id.0.to_be_bytes());
         let mut core = Core::new(settings, self.now);
@@ -162,7 +163,8 @@ impl Rehearsal {
         else {
             return;
         };
-        let (now, arrives_at) = (self.now, self.now + LATENCY);
+        let now = self.now;
+        let arrives_at = self.now + LATENCY;
         let mut send = |to, message| {
             self.messages.push_back(Sent {
                 from: node,
@@ -233,7 +235,9 @@ impl Rehearsal {
             else {
                 continue;
             };
-            let (from, address, incarnation) = (sent.from, *address, *incarnation);
+            let from = sent.from;
+            let address = *address;
+            let incarnation = *incarnation;
             self.handle(
                 sent.to,
                 Input::Received {

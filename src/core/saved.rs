@@ -85,8 +85,8 @@ impl Core {
         self.advertiser.broadcast_sequence = state.broadcast_sequence;
         self.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
-        (node.sequence, node.fence_closes_at) =
-            (state.sequence, state.fence_opened_at + node.timing.fence());
+        node.sequence = state.sequence;
+        node.fence_closes_at = state.fence_opened_at + node.timing.fence();
         node.members.restore_losses(&state.losses);
         node.readiness = state.readiness;
         node.readiness

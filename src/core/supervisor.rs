@@ -137,7 +137,8 @@ impl Supervisor {
 
     /// Stores what a report says, and returns what the core has to handle.
     pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
-        (self.answer_due, self.idle) = (None, Idle::Reported);
+        self.answer_due = None;
+        self.idle = Idle::Reported;
         match report {
             Report::Vip(vip, report) => self
                 .handle_vip_report(*vip, report.clone(), core)
@@ -218,7 +219,8 @@ impl Supervisor {
         let at_once = self
             .restarted_at
             .is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
-        (self.answer_due, self.has_unsent_orders) = (None, false);
+        self.answer_due = None;
+        self.has_unsent_orders = false;
         self.state = State::Missing {
             restart_at: if at_once { now } else { now + RESTART_INTERVAL },
             holds_end_at: at_once.then(|| now + HOLD_WITHOUT_GUARD),
@@ -349,7 +351,8 @@ fn inherited_vips(
             fence_closes_at: core.node.fence_closes_at,
             term: vip.term(),
         });
-        let (ring, routed_until) = (vip.membership.ring, vip.membership.routed_until);
+        let ring = vip.membership.ring;
+        let routed_until = vip.membership.routed_until;
         (
             vip.id(),
             Inherited {

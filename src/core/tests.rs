@@ -100,10 +100,8 @@ struct Node {
 impl Node {
     /// A node that holds its VIP. Its backends are up, and its checks succeed.
     fn holding(settings: Settings) -> Self {
-        let (backends, checks) = (
-            settings.services[0].backends.clone(),
-            settings.checks.clone(),
-        );
+        let backends = settings.services[0].backends.clone();
+        let checks = settings.checks.clone();
         let mut node = Self {
             core: Core::new(settings, Time::ZERO),
             now: Time::ZERO,
@@ -205,7 +203,8 @@ impl Node {
 fn a_reload_of_the_same_settings_changes_nothing() {
     let same = || settings(101, &["web1", "web2"], &["disk"]);
     let mut node = Node::holding(same());
-    let (term, priority) = (node.core.vips()[0].term(), node.priority());
+    let term = node.core.vips()[0].term();
+    let priority = node.priority();
     for _ in 0..3 {
         node.reload(same());
         node.run_for(Duration::from_secs(1));
@@ -509,10 +508,8 @@ fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> 
 fn the_saved_state_of_version_0_3_0_is_read_without_loss() {
     let json = include_str!("saved/0.3.0.json");
     let state: SavedState = serde_json::from_str(json).expect("a saved state");
-    let (old, read) = (
-        json.parse().expect("JSON"),
-        serde_json::to_value(state).expect("JSON has all types"),
-    );
+    let old = json.parse().expect("JSON");
+    let read = serde_json::to_value(state).expect("JSON has all types");
     assert_eq!(lost_values("", &old, &read), [""; 0]);
     let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
     assert_eq!(
@@ -595,7 +592,8 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
     let work = |backends| {
         let names: Vec<String> = (0..backends).map(|number| format!("b{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let (backend, address) = (backend(names[names.len() - 1]), Some(address(1)));
+        let backend = backend(names[names.len() - 1]);
+        let address = Some(address(1));
         // A failure, the change of the verdict, the return, and results that change nothing.
         let results = [false, false, false, false, true, true, true, true];
         let inputs = results.map(|success| Input::HealthChecked {
@@ -676,7 +674,9 @@ fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
         vips: node.core.vips().iter().enumerate().map(entry).collect(),
         ..Advertisement::default()
     });
-    let (from, address, incarnation) = (MemberId(2), address(2).ip(), Incarnation::default());
+    let from = MemberId(2);
+    let address = address(2).ip();
+    let incarnation = Incarnation::default();
     Input::Received {
         from,
         address,

@@ -171,8 +171,10 @@ impl Timing {
     }
 
     const fn check(self) {
-        let (hold, fence) = (self.hold().as_micros(), self.fence().as_micros());
-        let (renewal, lease) = (LEASE_RENEWAL.as_micros(), self.shortest_lease().as_micros());
+        let hold = self.hold().as_micros();
+        let fence = self.fence().as_micros();
+        let renewal = LEASE_RENEWAL.as_micros();
+        let lease = self.shortest_lease().as_micros();
         // A late daemon keeps its VIPs, and its fence stays open.
         assert!(self.hang_timeout.as_micros() < hold && hold < fence);
         // No node advertises an address that its kernel has removed.

@@ -110,10 +110,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 /// The files of the start. `files` judges their content, and reports those that are missing.
 fn check_files(case: &Case, unit: &Unit, view: &View<'_>) -> Vec<Finding> {
-    let (admin, next_secret) = (
-        &case.config.admin,
-        config::next_secret_path(&case.secret_file),
-    );
+    let admin = &case.config.admin;
+    let next_secret = config::next_secret_path(&case.secret_file);
     let tls = admin
         .node_port
         .as_ref()

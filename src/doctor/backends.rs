@@ -62,7 +62,8 @@ fn connect(backend: &Backend) -> Result<(), String> {
 
 /// One line for a service whose backends all answer, else one for each that doesn't.
 fn judge(service: &Service, outcomes: Vec<Result<(), String>>) -> Vec<Finding> {
-    let (name, count) = (&service.name, outcomes.len());
+    let name = &service.name;
+    let count = outcomes.len();
     if count == 0 {
         return vec![Finding::warning(
             format!("service `{name}` has no backends"),

@@ -195,7 +195,8 @@ impl Firewall {
 }
 
 fn range(ports: &RangeInclusive<u16>, separator: char) -> String {
-    let (first, last) = (ports.start(), ports.end());
+    let first = ports.start();
+    let last = ports.end();
     if first == last {
         first.to_string()
     } else {

@@ -38,7 +38,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 }
 
 fn check_own_address(case: &Case) -> Finding {
-    let (name, own) = (&case.identity.name, case.identity.address);
+    let name = &case.identity.name;
+    let own = case.identity.address;
     let is_here = case
         .interfaces
         .iter()
@@ -96,7 +97,9 @@ fn check_interface(name: &str, interface: Option<&Interface>, all: &[Interface])
 }
 
 fn check_subnet(vip: &Vip, address: &VipAddress, interface: &Interface) -> Finding {
-    let (vip, ip, name) = (&vip.name, address.ip, &interface.name);
+    let vip = &vip.name;
+    let ip = address.ip;
+    let name = &interface.name;
     let written = address.subnet().map(|(_, prefix)| prefix);
     // The address itself doesn't count as a network.
     let own = interface

@@ -328,7 +328,8 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
 fn default_interface(routes: &str) -> Option<String> {
     let mut lines = routes.lines().skip(1).map(|line| line.split_whitespace());
     lines.find_map(|mut fields| {
-        let (interface, destination) = (fields.next()?, fields.next()?);
+        let interface = fields.next()?;
+        let destination = fields.next()?;
         (destination == "00000000").then(|| interface.to_owned())
     })
 }

@@ -83,7 +83,8 @@ pub(super) fn contact(case: &Case, secret: Option<&Secret>) -> Vec<Peer> {
     let inbox = inbox.filter(|inbox| inbox.set_nonblocking(true).is_ok());
     let query = message::encode(&Message::Query);
     let mut buffer = vec![0; MAX_DATAGRAM];
-    let (started, mut next_query) = (Instant::now(), Instant::now());
+    let started = Instant::now();
+    let mut next_query = Instant::now();
     while started.elapsed() < PATIENCE && !peers.iter().all(|peer| peer.is_settled(inbox.is_some()))
     {
         if Instant::now() >= next_query {

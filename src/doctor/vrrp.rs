@@ -97,7 +97,9 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
             let _ = socket.join_multicast_v4_n(&GROUP, &InterfaceIndexOrAddress::Index(index));
         }
     }
-    let (started, mut routers, mut buffer) = (Instant::now(), BTreeMap::new(), [0; 2048]);
+    let started = Instant::now();
+    let mut routers = BTreeMap::new();
+    let mut buffer = [0; 2048];
     loop {
         let left = PATIENCE.saturating_sub(started.elapsed());
         if left.is_zero() {

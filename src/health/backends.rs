@@ -141,10 +141,8 @@ impl BackendCheck {
 /// The step of the common schedule that is nearest to the end of a pause that begins now.
 fn end_of_pause(pause: Duration) -> Instant {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (start, step) = (
-        *START,
-        (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1)),
-    );
+    let start = *START;
+    let step = (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1));
     let latest = Instant::now() + pause + step / 2;
     latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
 }
@@ -193,7 +191,8 @@ struct AddressCheck {
 
 impl AddressCheck {
     async fn run_repeatedly(mut self) {
-        let (backend, address) = (self.target.id, self.address);
+        let backend = self.target.id;
+        let address = self.address;
         sleep_until(self.first_at).await;
         self.requested.mark_unchanged();
         let advisers = Arc::new(Mutex::new(Advisers::default()));
@@ -201,7 +200,8 @@ impl AddressCheck {
         let mut may_repeat_at = Instant::now();
         let mut health = Health::new(self.target.check.rise, self.target.check.fall);
         // The latest result, and how often it has come since it was new or requested.
-        let (mut last, mut equal_results) = (None, 0_u32);
+        let mut last = None;
+        let mut equal_results = 0_u32;
         loop {
             let started_at = Instant::now();
             let drain_status = self
@@ -252,7 +252,8 @@ impl AddressCheck {
                     if Instant::now() < may_repeat_at {
                         sleep_until(may_repeat_at).await;
                     }
-                    (may_repeat_at, last) = (Instant::now() + MIN_INTERVAL, None);
+                    may_repeat_at = Instant::now() + MIN_INTERVAL;
+                    last = None;
                 }
             }
         }
@@ -261,8 +262,10 @@ impl AddressCheck {
     /// Starts the task that asks the agent, if there is one. While the agent can't be reached,
     /// nothing changes.
     fn start_agent(&self, advisers: &Arc<Mutex<Advisers>>) -> Option<Task> {
-        let (agent, address) = (self.target.check.agent.clone()?, self.address?);
-        let (check, advisers) = (self.clone(), Arc::clone(advisers));
+        let agent = self.target.check.agent.clone()?;
+        let address = self.address?;
+        let check = self.clone();
+        let advisers = Arc::clone(advisers);
         Some(Task::spawn(async move {
             loop {
                 if let Ok(line) = agent::read_line(&agent, address.ip()).await {
@@ -305,7 +308,8 @@ impl AddressCheck {
             self.closed_ports.check(address).await?;
         }
         let target = &self.target;
-        let (check, timeout) = (&target.check, target.check.timeout);
+        let check = &target.check;
+        let timeout = target.check.timeout;
         let Some(address) = self.address else {
             // If the first lookup finds addresses, their tasks replace this one.
             let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);

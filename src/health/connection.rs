@@ -211,7 +211,8 @@ mod tests {
         let mut checked = 0;
         for _ in 0..20 {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-            let (address, began) = (listener.local_addr().unwrap(), Instant::now());
+            let address = listener.local_addr().unwrap();
+            let began = Instant::now();
             handshake(address).await.unwrap();
             // If this thread stalls before the close, the kernel's delayed ACK completes the
             // handshake after 40 ms.

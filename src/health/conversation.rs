@@ -124,7 +124,8 @@ impl Conversation {
         let Self { mut stream, .. } = self;
         close_later(async move {
             // Closing a socket with unread data would send a reset.
-            let (mut unread, _) = ([0; 1024], stream.shutdown().await);
+            let mut unread = [0; 1024];
+            let _ = stream.shutdown().await;
             while matches!(stream.read(&mut unread).await, Ok(1..)) {}
         });
     }

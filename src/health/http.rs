@@ -87,14 +87,13 @@ impl<'a> Answer<'a> {
         let mut words = first
             .split(u8::is_ascii_whitespace)
             .filter(|word| !word.is_empty());
-        let (version, code) = (
-            words.next().unwrap_or_default(),
-            words.next().unwrap_or_default(),
-        );
+        let version = words.next().unwrap_or_default();
+        let code = words.next().unwrap_or_default();
         let Some(status @ 100..1000) = number(code, 10) else {
             return Poll::Ready(None);
         };
-        let (headers, body) = (Vec::new(), Vec::new());
+        let headers = Vec::new();
+        let body = Vec::new();
         let mut answer = Self {
             status: status as u16,
             headers,

@@ -210,7 +210,8 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 backends: targets,
                 commands: checks,
             } => {
-                let (mut before, mut started) = (std::mem::take(&mut backends), 0);
+                let mut before = std::mem::take(&mut backends);
+                let mut started = 0;
                 for target in targets {
                     let check = match before.remove(&target.id) {
                         Some(unchanged) if *unchanged.target == target => unchanged,

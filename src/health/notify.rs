@@ -129,7 +129,8 @@ impl StateChange {
     }
 
     async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
-        let (program, limit) = (command.first()?, self.vip.notify.timeout);
+        let program = command.first()?;
+        let limit = self.vip.notify.timeout;
         let reason = match commands::run(&[command, arguments].concat(), &self.environment(), limit)
             .await
             .err()?

@@ -127,7 +127,8 @@ impl PathChecks {
 impl PathCheck {
     /// Reports the first outcome, and each one that differs from the last.
     async fn run_repeatedly(mut self, number: u64, epoch: Instant, report: Reporter) {
-        let (mut due_at, mut last) = (Instant::now() + self.delay, None);
+        let mut due_at = Instant::now() + self.delay;
+        let mut last = None;
         loop {
             sleep_until(due_at).await;
             // A port that has failed stays, until its node answers or the router chooses another
@@ -154,7 +155,8 @@ impl PathCheck {
                     outcome: last.insert(outcome).clone(),
                 });
             }
-            let (now, interval) = (Instant::now(), self.interval.as_nanos().max(1));
+            let now = Instant::now();
+            let interval = self.interval.as_nanos().max(1);
             let into_interval = now.duration_since(epoch + self.delay).as_nanos() % interval;
             due_at = now + Duration::from_nanos((interval - into_interval) as u64);
         }
@@ -308,7 +310,8 @@ mod tests {
         // A socket that doesn't listen keeps other programs from the port.
         let unused = TcpSocket::new_v4().unwrap();
         unused.bind((ip, 0).into()).unwrap();
-        let (open, closed) = (listener.local_addr().unwrap(), unused.local_addr().unwrap());
+        let open = listener.local_addr().unwrap();
+        let closed = unused.local_addr().unwrap();
         let refused = PathOutcome::Fails(HealthCheckFailure::Refused);
         for (address, backends, source, expected) in [
             (open, vec![closed], PathSource::Any, PathOutcome::Works),
@@ -327,7 +330,8 @@ mod tests {
                 PathOutcome::Impossible,
             ),
         ] {
-            let (delay, interval) = (Duration::ZERO, ATTEMPT_TIME);
+            let delay = Duration::ZERO;
+            let interval = ATTEMPT_TIME;
             let check = PathCheck {
                 address,
                 transport: Transport::Tcp,
@@ -343,8 +347,9 @@ mod tests {
     #[tokio::test]
     async fn an_answer_from_the_own_machine_does_not_count() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let (address, delay, interval) =
-            (listener.local_addr().unwrap(), Duration::ZERO, ATTEMPT_TIME);
+        let address = listener.local_addr().unwrap();
+        let delay = Duration::ZERO;
+        let interval = ATTEMPT_TIME;
         let check = PathCheck {
             address,
             transport: Transport::Tcp,

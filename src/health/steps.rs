@@ -25,7 +25,8 @@ pub(super) async fn run(
     session: &Session<'_>,
     conversation: &mut Conversation,
 ) -> Outcome {
-    let (mut outcome, mut is_head) = (Ok(Passed::Up), false);
+    let mut outcome = Ok(Passed::Up);
+    let mut is_head = false;
     for group in
         steps.chunk_by(|one, next| matches!((one, next), (Step::Expect(_), Step::Expect(_))))
     {

@@ -18,7 +18,8 @@ const TWO: BackendId = BackendId(2);
 
 fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
     let timeout = Duration::from_secs(10);
-    let (interval_down, interval_fast) = (interval, interval);
+    let interval_down = interval;
+    let interval_fast = interval;
     let check = HealthCheck {
         interval,
         interval_down,
@@ -194,7 +195,8 @@ async fn the_addresses_of_a_name_are_reported_before_they_are_checked() {
 
 #[tokio::test]
 async fn a_paused_backend_is_not_checked_until_it_is_resumed() {
-    let ((_one, one), (_two, two)) = (listener(), listener());
+    let (_one, one) = listener();
+    let (_two, two) = listener();
     let (health, mut reports) = start(vec![
         target(ONE, &one, MILLISECOND),
         target(TWO, &two, MILLISECOND),
@@ -250,7 +252,8 @@ async fn the_connect_and_the_answer_each_have_their_own_time() {
             tls: false,
             protocol: Protocol::Redis,
         };
-        (target.check.connect_timeout, target.check.timeout) = (Some(connect_timeout), timeout);
+        target.check.connect_timeout = Some(connect_timeout);
+        target.check.timeout = timeout;
         let (_health, mut reports) = start(vec![target]);
         next(&mut reports).await.outcome.map(drop)
     };
@@ -291,8 +294,9 @@ async fn dropping_the_health_checks_stops_them() {
 
 #[tokio::test]
 async fn replacing_the_targets_keeps_the_schedule_of_unchanged_backends() {
-    let ((_kept, kept), (_removed, removed), (_added, added)) =
-        (listener(), listener(), listener());
+    let (_kept, kept) = listener();
+    let (_removed, removed) = listener();
+    let (_added, added) = listener();
     let three = BackendId(3);
     let (health, mut reports) = start(vec![
         target(ONE, &kept, HOUR),
@@ -339,7 +343,8 @@ async fn a_backend_that_is_down_is_checked_after_its_own_interval() {
 async fn a_backend_that_is_coming_up_is_checked_after_the_fast_interval() {
     let (socket, address) = closed_port();
     let mut target = target(ONE, &Endpoint::Address(address), Duration::from_secs(3600));
-    (target.check.interval_down, target.check.interval_fast) = (MILLISECOND, MILLISECOND);
+    target.check.interval_down = MILLISECOND;
+    target.check.interval_fast = MILLISECOND;
     let (_health, mut reports) = start(vec![target]);
     assert!(next(&mut reports).await.outcome.is_err());
     socket.listen(16).unwrap();

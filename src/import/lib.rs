@@ -101,7 +101,9 @@ pub fn import<'n>(
     if let Some(failure) = files().find_map(|(file, text)| find_placeholder(file, text)) {
         return Err(failure.into());
     }
-    let (mut reports, mut nodes, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut nodes = Vec::new();
+    let mut proxies = Vec::new();
     for file in keepalived.chunks(1) {
         let mut report = Report::new(reports.len(), file);
         nodes.push(keepalived::read(&file[0].1, &mut report));

@@ -17,7 +17,8 @@ impl Options {
     /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its
     /// previous one.
     pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: impl Display) -> bool {
-        let (setting, value) = (key.into(), value.to_string());
+        let setting = key.into();
+        let value = value.to_string();
         let is_valid = config::accepts(setting, &value);
         if is_valid {
             self.0.insert(setting.path, value);
@@ -51,7 +52,8 @@ impl Options {
 
     /// Adds texts to the end of a list. Returns whether chinthe accepts the result.
     pub(super) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
-        let (setting, added) = (key.into(), list(texts));
+        let setting = key.into();
+        let added = list(texts);
         let known = self
             .get(setting)
             .and_then(|known| known.strip_suffix(']'))

@@ -24,8 +24,10 @@ pub(super) fn literal(text: &str) -> String {
 /// Converts an expression into chinthe's syntax. `None` if that is impossible, as for back
 /// references.
 pub(super) fn from_pcre(text: &str) -> Option<String> {
-    let (mut out, mut rest) = (String::new(), text);
-    let (mut is_in_class, mut needs_bytes) = (false, false);
+    let mut out = String::new();
+    let mut rest = text;
+    let mut is_in_class = false;
+    let mut needs_bytes = false;
     while let Some(c) = take_char(&mut rest) {
         needs_bytes |= matches!(c, '.' | '[') || raw_byte(c).is_some();
         match c {
@@ -52,7 +54,8 @@ pub(super) fn from_pcre(text: &str) -> Option<String> {
                     .find(|start| rest.starts_with(start))
                     .unwrap_or_default();
                 write!(out, "[{start}").ok()?;
-                (rest, is_in_class) = (&rest[start.len()..], true);
+                rest = &rest[start.len()..];
+                is_in_class = true;
             }
             ']' if is_in_class => {
                 out.push(c);

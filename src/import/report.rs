@@ -66,7 +66,8 @@ pub(super) struct Report {
 impl Report {
     /// A report on `files`, each a path and its text.
     pub(super) fn new(file: usize, files: &[(String, String)]) -> Self {
-        let (mut paths, mut before) = (Vec::new(), 0);
+        let mut paths = Vec::new();
+        let mut before = 0;
         for (path, text) in files {
             paths.push((path.clone(), before));
             before += text.lines().count();

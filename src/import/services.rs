@@ -229,7 +229,9 @@ pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> 
             continue;
         };
         // The file of another node. A node can listen on addresses of other nodes.
-        let (file, line, listen) = (known.file, known.line, known.listen.clone());
+        let file = known.file;
+        let line = known.line;
+        let listen = known.listen.clone();
         let protection = |service: &Service| {
             let rules = [key::SERVICE_ALLOW, key::SERVICE_DENY]
                 .map(|key| service.options.get(key).map(str::to_owned));
@@ -310,7 +312,8 @@ fn remove_taken_addresses(
     }
     if service.listen.is_empty() {
         service.listen = all;
-        let (line, origin) = (service.line, service.origin.clone());
+        let line = service.line;
+        let origin = service.origin.clone();
         service.remark(
             line,
             Severity::Decide,

@@ -161,7 +161,8 @@ impl<'a> VipMerger<'a> {
     fn add_node(&mut self, index: usize, instance: &Instance, track: &[Track], vip: &mut Vip) {
         let node = self.names[index].clone();
         let report = &mut self.reports[index];
-        let (line, name) = (instance.line, &instance.name);
+        let line = instance.line;
+        let name = &instance.name;
         if vip.instances.iter().any(|(known, _)| *known == node) {
             let text = format!(
                 "instance {name}: another instance of this node belongs to VIP `{}`",

@@ -201,7 +201,8 @@ impl Builder {
     }
 
     fn config_text(&self, node: usize) -> String {
-        let (nodes, backends) = (node_names(self.nodes), backends(self.backends));
+        let nodes = node_names(self.nodes);
+        let backends = backends(self.backends);
         let text = match &self.config {
             ConfigSource::Default => settings::default_cluster(&nodes, &backends),
             ConfigSource::Kernel => settings::with_sessions(&nodes, &backends, "kernel"),

@@ -220,10 +220,8 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         ConfigSource::AllActive => (script::SCALE_NODES, 0),
         _ => (0, 0),
     };
-    let (nodes, backends) = (
-        options.nodes.max(least_nodes),
-        options.backends.max(least_backends),
-    );
+    let nodes = options.nodes.max(least_nodes);
+    let backends = options.backends.max(least_backends);
     let lab = Lab::builder(sandbox)
         .nodes(nodes)
         .backends(backends)
@@ -250,7 +248,8 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
 /// Shows the status page of the VIP's holder, else of another node that runs. Returns its address
 /// on the host.
 fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> {
-    let (address, monitor) = (listener.local_addr()?, Arc::clone(&runner.monitor));
+    let address = listener.local_addr()?;
+    let monitor = Arc::clone(&runner.monitor);
     let nodes: Vec<_> = runner
         .lab
         .nodes()

@@ -60,7 +60,8 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
             paced(plan.interval).as_millis()
         ),
     );
-    let (began, mut client) = (Instant::now(), lab.client(plan)?);
+    let began = Instant::now();
+    let mut client = lab.client(plan)?;
     print_result(&format!(
         "The web servers answer in turn: {}",
         demo.await_turns(&client, backends)?
@@ -86,7 +87,8 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
             "{delayed} requests needed a second or more, the time until TCP repeats a lost packet."
         );
     }
-    let (answered, failed) = (client.total().answered(), client.total().failed());
+    let answered = client.total().answered();
+    let failed = client.total().failed();
     println!(
         "{answered} of {} requests answered; the longest interruption was {gap} ms.",
         answered + failed
@@ -146,7 +148,8 @@ impl Demo<'_> {
             4,
             &format!("A check with the weight {DEMO_WEIGHT} fails on ha1."),
         );
-        let (began, before) = (Instant::now(), self.priority("ha1")?);
+        let began = Instant::now();
+        let before = self.priority("ha1")?;
         fs::write(
             self.lab.machine("ha1")?.run_folder().join(DEMO_CHECK_FILE),
             "1",
@@ -182,7 +185,8 @@ impl Demo<'_> {
         begin_step(6, "Prometheus finds all this in /metrics of the nodes.");
         let alive = self.lab.nodes().len() as f64 - 1.0;
         let lowered = self.priority("ha1")? as f64;
-        let (ha1, ha3) = (self.lab.node("ha1")?, self.lab.node("ha3")?);
+        let ha1 = self.lab.node("ha1")?;
+        let ha3 = self.lab.node("ha3")?;
         let web = |name: &str| format!("service=\"myweb\",backend=\"{name}\"");
         for (node, name, labels, expected) in [
             (
@@ -234,7 +238,8 @@ impl Demo<'_> {
 
     /// Waits for new answers in which so many web servers take turns. Returns the first of them.
     fn await_turns(&self, client: &Client, servers: usize) -> Result<String, LabError> {
-        let (since, mut found) = (Instant::now(), String::new());
+        let since = Instant::now();
+        let mut found = String::new();
         self.await_condition("the web servers to answer in turn", || {
             let mut exchanges = client.exchanges(since);
             exchanges.sort_by_key(|exchange| exchange.started);

@@ -39,7 +39,9 @@ pub(super) const PREFIX_IPV6: u8 = 64;
 /// 192.168.56.21.
 pub(super) fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let [.., host] = address.octets();
-    let (hundreds, tens, ones) = (host / 100, host / 10 % 10, host % 10);
+    let hundreds = host / 100;
+    let tens = host / 10 % 10;
+    let ones = host % 10;
     let host = u16::from(hundreds) << 8 | u16::from(tens) << 4 | u16::from(ones);
     Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, host)
 }
@@ -284,7 +286,8 @@ impl Machine {
     /// Adds another interface on the same switch, without an address.
     pub fn add_interface(&self, name: &str) -> Result<(), LabError> {
         let [a, b, c, d] = self.address.octets();
-        let (port, mac) = (self.port_of(name), [0x06, 0, a, b, c, d]);
+        let port = self.port_of(name);
+        let mac = [0x06, 0, a, b, c, d];
         let inside = self.inside.borrow();
         self.switch
             .links
@@ -342,10 +345,8 @@ impl Machine {
     /// The command that enters the machine from the host, given the lab's process id there.
     pub(super) fn how_to_enter(&self, host_pid: u32, user_namespace: bool) -> String {
         let inside = self.inside.borrow();
-        let (network, mounts) = (
-            inside.space.network.as_raw_fd(),
-            inside.space.mounts.as_raw_fd(),
-        );
+        let network = inside.space.network.as_raw_fd();
+        let mounts = inside.space.mounts.as_raw_fd();
         let user = if user_namespace {
             "-U --preserve-credentials "
         } else {

@@ -239,7 +239,9 @@ impl Node {
 
     /// Kills all processes of the node so that none can react to the others' death.
     pub fn kill9_both(&self) -> Result<(), LabError> {
-        let (daemon, guard, launcher) = (self.daemon()?, self.guard()?, self.launcher()?);
+        let daemon = self.daemon()?;
+        let guard = self.guard()?;
+        let launcher = self.launcher()?;
         // A stopped process doesn't run again before its SIGKILL.
         for signal in [Signal::STOP, Signal::KILL] {
             for process in [guard, daemon, launcher] {
@@ -269,7 +271,8 @@ impl Node {
 
     /// Stops daemon and guard with `SIGSTOP`, as if the machine is paused.
     pub fn stop_both(&self) -> Result<(), LabError> {
-        let (daemon, guard) = (self.daemon()?, self.guard()?);
+        let daemon = self.daemon()?;
+        let guard = self.guard()?;
         self.signal(guard, Signal::STOP)?;
         self.signal(daemon, Signal::STOP)
     }

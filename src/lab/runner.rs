@@ -43,8 +43,12 @@ pub(super) struct Runner {
 impl Runner {
     pub(super) fn new(lab: Lab, vip: SocketAddr, began: Instant) -> Result<Self, LabError> {
         let monitor = Arc::new(lab.arp_monitor(vip.ip())?);
-        let (done_at, holder_before, victim, takeovers) = (began, None, None, Vec::new());
-        let (client, sessions) = (None, None);
+        let done_at = began;
+        let holder_before = None;
+        let victim = None;
+        let takeovers = Vec::new();
+        let client = None;
+        let sessions = None;
         Ok(Self {
             lab,
             monitor,
@@ -169,7 +173,8 @@ impl Runner {
 
     /// A text field of the client's VIP in the status of a node.
     fn vip_status(&self, node: &Node, field: &str) -> Result<Option<String>, LabError> {
-        let (status, ip) = (node.status()?, self.vip.ip().to_string());
+        let status = node.status()?;
+        let ip = self.vip.ip().to_string();
         let is_target = |address: &serde_json::Value| {
             address.as_str().and_then(|text| text.split('/').next()) == Some(&ip)
         };
@@ -196,13 +201,15 @@ impl Runner {
                 self.print(&format!("{} {machine}", act.describe()));
             }
             Action::Cut { from, to } => {
-                let (from, to) = (self.resolve(from)?, self.resolve(to)?);
+                let from = self.resolve(from)?;
+                let to = self.resolve(to)?;
                 self.record_action_on(&from);
                 self.lab.cut(&from, &to)?;
                 self.print(&format!("cut: what {from} sends to {to} is lost"));
             }
             Action::Heal { from, to } => {
-                let (from, to) = (self.resolve(from)?, self.resolve(to)?);
+                let from = self.resolve(from)?;
+                let to = self.resolve(to)?;
                 self.record_action_on(&from);
                 self.lab.heal(&from, &to)?;
                 self.print(&format!("healed: {from} reaches {to} again"));
@@ -280,7 +287,8 @@ impl Runner {
                     && replicas.is_some_and(|all| all < count as u64)
             })
         };
-        let (nodes, began) = (self.lab.nodes(), Instant::now());
+        let nodes = self.lab.nodes();
+        let began = Instant::now();
         self.lab
             .wait_for("the replicas of the connections", REPLICATION, || {
                 began.elapsed() >= COUNT_AGE && !nodes.iter().any(is_behind)

@@ -128,7 +128,8 @@ pub(super) fn own_program() -> PathBuf {
 /// Moves the process into new namespaces. Returns whether this needed a user namespace.
 fn create_namespaces() -> Result<bool, LabError> {
     let spaces = UnshareFlags::NEWNET | UnshareFlags::NEWNS | UnshareFlags::NEWPID;
-    let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
+    let uid = rustix::process::geteuid();
+    let gid = rustix::process::getegid();
     // Root needs no user namespace, except in some containers.
     if uid.is_root() && unshare(spaces).is_ok() {
         return Ok(false);

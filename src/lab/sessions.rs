@@ -143,7 +143,8 @@ impl Sessions {
     pub fn finish(self) -> Survivors {
         self.shared.is_over.store(true, Ordering::Relaxed);
         let outcomes = self.thread.join().unwrap_or_default();
-        let (mut survived, mut longest_stall) = (0, Duration::ZERO);
+        let mut survived = 0;
+        let mut longest_stall = Duration::ZERO;
         for outcome in &outcomes {
             match outcome {
                 Ok(stall) => (survived, longest_stall) = (survived + 1, longest_stall.max(*stall)),
@@ -160,10 +161,8 @@ impl Sessions {
 
 async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::Result<Duration>> {
     let use_one = |(index, stream): (usize, BlockingStream)| {
-        let (target, outcome) = (
-            stream.peer_addr(),
-            use_connection(stream, index, Arc::clone(&shared)),
-        );
+        let target = stream.peer_addr();
+        let outcome = use_connection(stream, index, Arc::clone(&shared));
         async move {
             let target = target?;
             outcome

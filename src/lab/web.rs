@@ -139,7 +139,8 @@ async fn serve(name: String, counts: Arc<Counts>, mut orders: mpsc::Receiver<Ord
             },
             Some(stream) = accept(listener.as_ref()), if connections.len() < MOST_CONNECTIONS => {
                 counts.accepted.fetch_add(1, Ordering::Relaxed);
-                let (answer, counts) = (Arc::clone(&answer), Arc::clone(&counts));
+                let answer = Arc::clone(&answer);
+                let counts = Arc::clone(&counts);
                 connections.spawn(async move {
                     if let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(stream, &answer)).await {
                         counts.answered.fetch_add(1, Ordering::Relaxed);

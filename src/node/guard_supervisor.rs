@@ -566,10 +566,8 @@ mod tests {
     #[test]
     fn a_guard_hangs_if_it_does_not_answer_in_time() {
         let (mut supervisor, mut core, now) = supervisor();
-        let (timeout, order) = (
-            core.timing().guard_timeout(),
-            VipOrder::Probe(ProbeTarget::ALL, now),
-        );
+        let timeout = core.timing().guard_timeout();
+        let order = VipOrder::Probe(ProbeTarget::ALL, now);
         assert_eq!(
             supervisor.next_action(&mut core, now + timeout, now + timeout),
             None,
@@ -671,7 +669,8 @@ mod tests {
     #[test]
     fn the_answer_to_an_order_of_an_earlier_term_is_ignored() {
         let (mut supervisor, core, until) = supervisor();
-        let (vip, term) = (core.vips()[0].id(), core.vips()[0].term());
+        let vip = core.vips()[0].id();
+        let term = core.vips()[0].term();
         assert_eq!(
             report(
                 &mut supervisor,

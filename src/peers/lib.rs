@@ -216,7 +216,8 @@ impl Peers {
             .gossip_socket
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = gossip_socket;
-        (self.unicast, self.own_address) = (unicast, own_address);
+        self.unicast = unicast;
+        self.own_address = own_address;
         self.addresses.remove(&own_address);
         Ok(())
     }

@@ -99,7 +99,8 @@ fn handshake(a: &mut Peers, b: &mut Peers) {
 
 #[test]
 fn a_node_that_has_proven_itself_is_received_and_gets_advertisements() {
-    let (mut a, mut b) = (open("a", 1, SECRET, "c"), open("b", 2, SECRET, "c"));
+    let mut a = open("a", 1, SECRET, "c");
+    let mut b = open("b", 2, SECRET, "c");
     handshake(&mut a, &mut b);
     assert_eq!(a.addresses(), [address(2)]);
     b.advertise(advertisement("b", 9), false);
@@ -116,7 +117,8 @@ fn a_node_that_has_proven_itself_is_received_and_gets_advertisements() {
 
 #[test]
 fn a_node_that_another_member_mentions_gets_advertisements_for_a_while() {
-    let (mut a, mut b) = (open("a", 12, SECRET, "c"), open("b", 13, SECRET, "c"));
+    let mut a = open("a", 12, SECRET, "c");
+    let mut b = open("b", 13, SECRET, "c");
     handshake(&mut a, &mut b);
     let seen = |last, age| LastSeen {
         member: member_id("c"),
@@ -168,7 +170,8 @@ fn only_configured_addresses_stay_when_their_members_are_gone() {
 
 #[test]
 fn a_guard_s_resignation_counts_after_its_daemon_has_advertised_the_guard() {
-    let (mut a, mut b) = (open("a", 3, SECRET, "c"), open("b", 4, SECRET, "c"));
+    let mut a = open("a", 3, SECRET, "c");
+    let mut b = open("b", 4, SECRET, "c");
     let resignation = Resignation {
         id: 0,
         vip: VipId(7),
@@ -239,10 +242,8 @@ fn datagrams_of_strangers_are_rejected_with_the_reason() {
 
 #[test]
 fn a_stranger_learns_once_a_second_that_it_is_refused() {
-    let (mut a, mut stranger) = (
-        open("a", 20, SECRET, "c"),
-        open("b", 21, b"another secret of thirty-two bytes", "c"),
-    );
+    let mut a = open("a", 20, SECRET, "c");
+    let mut stranger = open("b", 21, b"another secret of thirty-two bytes", "c");
     stranger.add([address(20)]);
     for _ in 0..2 {
         stranger.advertise(advertisement("b", 9), false);
@@ -263,7 +264,8 @@ fn a_stranger_learns_once_a_second_that_it_is_refused() {
 
 #[test]
 fn an_advertisement_under_another_node_s_name_is_rejected() {
-    let (mut a, mut b) = (open("a", 9, SECRET, "c"), open("b", 10, SECRET, "c"));
+    let mut a = open("a", 9, SECRET, "c");
+    let mut b = open("b", 10, SECRET, "c");
     handshake(&mut a, &mut b);
     b.advertise(advertisement("a", 9), false);
     assert!(matches!(

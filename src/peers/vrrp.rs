@@ -130,7 +130,8 @@ impl VrrpSocket {
     /// Reads what has arrived. If a MASTER has advertised one of the addresses: whether it yields
     /// to this node's advertisements, or why it may not.
     pub fn receive(&self) -> Option<Result<(), &'static str>> {
-        let (mut buffer, mut latest) = ([0; 4200], None);
+        let mut buffer = [0; 4200];
+        let mut latest = None;
         for _ in 0..READ_LIMIT {
             let Ok(length) = (&self.socket).read(&mut buffer) else {
                 break;

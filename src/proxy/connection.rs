@@ -136,7 +136,8 @@ impl Connection {
         if context.shared.is_watched.load(Ordering::Relaxed) {
             context.note_client(service, &client);
         }
-        let (mut origin, mut needs_header) = (None, false);
+        let mut origin = None;
+        let mut needs_header = false;
         // A client that has waited in the queue may be gone. `peer_addr` shows that before a
         // backend gets a connection for it.
         if has_waited || context.has_rules_for_addresses(service) {
@@ -179,7 +180,8 @@ impl Connection {
             return None;
         };
         context.counters(service).active.add(1);
-        let (stage, accepted_at) = (Stage::Accepted, context.now);
+        let stage = Stage::Accepted;
+        let accepted_at = context.now;
         let mut connection = Self {
             service,
             client,
@@ -756,7 +758,8 @@ impl Connection {
         let Some(attempt) = &connecting.attempt else {
             return Outcome::Wait;
         };
-        let (target, started) = (attempt.target, attempt.started);
+        let target = attempt.target;
+        let started = attempt.started;
         let Target {
             backend, address, ..
         } = target;

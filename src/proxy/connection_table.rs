@@ -99,7 +99,8 @@ impl EventSource {
     }
 
     pub(super) fn of(token: Token) -> Self {
-        let (tag, low) = ((token.0 >> 32) as u32, token.0 & u32::MAX as usize);
+        let tag = (token.0 >> 32) as u32;
+        let low = token.0 & u32::MAX as usize;
         match (tag, low) {
             (0, low) if low == u32::MAX as usize => Self::Inbox,
             (0, low) if low >= FIRST_SESSION => Self::Session(low - FIRST_SESSION),

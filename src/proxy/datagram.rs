@@ -90,10 +90,12 @@ pub(super) fn receive(
     let (length, sender) = unsafe {
         SockAddr::try_init(|sender, sender_length| {
             let mut message: libc::msghdr = std::mem::zeroed();
-            (message.msg_name, message.msg_namelen) = (sender.cast(), *sender_length);
-            (message.msg_iov, message.msg_iovlen) = (&raw mut data, 1);
-            (message.msg_control, message.msg_controllen) =
-                ((&raw mut control).cast(), size_of::<Control>() as _);
+            message.msg_name = sender.cast();
+            message.msg_namelen = *sender_length;
+            message.msg_iov = &raw mut data;
+            message.msg_iovlen = 1;
+            message.msg_control = (&raw mut control).cast();
+            message.msg_controllen = size_of::<Control>() as _;
             let length = libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0);
             *sender_length = message.msg_namelen;
             usize::try_from(length).map_err(|_| io::Error::last_os_error())
@@ -114,11 +116,9 @@ pub(super) fn send(
     source: IpAddr,
     to: SocketAddr,
 ) -> io::Result<usize> {
-    let (to, data, control) = (
-        SockAddr::from(to),
-        [IoSlice::new(bytes)],
-        Control::with_source(source),
-    );
+    let to = SockAddr::from(to);
+    let data = [IoSlice::new(bytes)];
+    let control = Control::with_source(source);
     socket.sendmsg(
         &MsgHdr::new()
             .with_addr(&to)

@@ -307,14 +307,16 @@ impl Session {
         if let Some(mut record) = self.record {
             let target = self.backend.target;
             let address = context.destination(self.service, &target, || Some(self.client.frontend));
-            let (waited, connected_after) = (Duration::ZERO, Duration::ZERO);
+            let waited = Duration::ZERO;
+            let connected_after = Duration::ZERO;
             record.served = Some(Served {
                 backend: target.backend,
                 address,
                 waited,
                 connected_after,
             });
-            (record.end, record.duration) = (end, duration);
+            record.end = end;
+            record.duration = duration;
             (record.service_connections, record.node_connections) =
                 context.open_connections(self.service);
             record.backend_connections = self.backend.permit.open();

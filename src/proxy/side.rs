@@ -150,7 +150,8 @@ impl Side {
         // `tcpi_bytes_received`.
         let mut info = [0_u64; 17];
         let mut length = size_of_val(&info) as libc::socklen_t;
-        let (socket, buffer) = (self.socket.as_raw_fd(), info.as_mut_ptr().cast());
+        let socket = self.socket.as_raw_fd();
+        let buffer = info.as_mut_ptr().cast();
         // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers
         // are 0.
         unsafe {
@@ -185,10 +186,13 @@ impl Side {
         self.writable |= event.is_writable() || event.is_write_closed();
         self.has_urgent_data |= event.is_priority();
         if event.is_read_closed() {
-            (self.read_closed, self.readable) = (true, true);
+            self.read_closed = true;
+            self.readable = true;
         }
         if event.is_error() {
-            (self.has_error, self.readable, self.writable) = (true, true, true);
+            self.has_error = true;
+            self.readable = true;
+            self.writable = true;
         }
     }
 
@@ -498,7 +502,8 @@ mod tests {
     #[test]
     fn pipes_are_reused_and_their_number_is_limited() {
         let mut pipes = Pipes::new(2);
-        let (first, second) = (pipes.take().unwrap(), pipes.take().unwrap());
+        let first = pipes.take().unwrap();
+        let second = pipes.take().unwrap();
         assert!(pipes.take().is_none());
         drop(first);
         let third = pipes.take().unwrap();

@@ -106,7 +106,8 @@ impl SourceCounts {
         }
         let count = sources.entry(source).or_default();
         if limits.rate.is_some() && now.since(count.second_began_at) >= SECOND {
-            (count.new, count.second_began_at) = (0, now);
+            count.new = 0;
+            count.second_began_at = now;
         }
         if limits.open.is_some_and(|limit| count.open >= limit)
             || limits.rate.is_some_and(|limit| count.new >= limit)
@@ -159,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_source_has_at_most_its_limit_and_uses_no_memory_without_connections() {
-        let (counts, host) = (Arc::new(SourceCounts::default()), source("192.0.2.1"));
+        let counts = Arc::new(SourceCounts::default());
+        let host = source("192.0.2.1");
         let limits = SourceLimits {
             open: Some(2),
             rate: None,
@@ -178,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_source_gets_its_number_of_new_connections_in_each_second() {
-        let (counts, host) = (Arc::new(SourceCounts::default()), source("192.0.2.1"));
+        let counts = Arc::new(SourceCounts::default());
+        let host = source("192.0.2.1");
         let limits = SourceLimits {
             open: None,
             rate: Some(3),

@@ -498,15 +498,12 @@ impl Worker {
             Err(TryLockError::WouldBlock) => return,
         };
         self.stop_at = inbox.stop_at;
-        let (pools, plan) = (inbox.pools.take(), inbox.plan.take());
-        let (opened, closed) = (
-            std::mem::take(&mut inbox.opened),
-            std::mem::take(&mut inbox.closed),
-        );
-        let (abandoned, counts) = (
-            std::mem::take(&mut inbox.abandoned),
-            std::mem::take(&mut inbox.counts),
-        );
+        let pools = inbox.pools.take();
+        let plan = inbox.plan.take();
+        let opened = std::mem::take(&mut inbox.opened);
+        let closed = std::mem::take(&mut inbox.closed);
+        let abandoned = std::mem::take(&mut inbox.abandoned);
+        let counts = std::mem::take(&mut inbox.counts);
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
         let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
         let copy_listeners_to = inbox.copy_listeners_to.take();

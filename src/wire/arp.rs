@@ -51,7 +51,8 @@ pub fn read(packet: &[u8]) -> Option<(AddressUse, Mac)> {
     let mac = Mac(std::array::from_fn(|i| packet[8 + i]));
     let address =
         |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
-    let (sender, target) = (address(14), address(24));
+    let sender = address(14);
+    let target = address(24);
     // A probe gives no sender's address, RFC 5227 section 2.1.1.
     let shown = if sender.is_unspecified() && packet[7] == REQUEST {
         AddressUse::Probed(target.into())

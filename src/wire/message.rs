@@ -101,8 +101,11 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
         ADVERTISEMENT => Message::Advertisement(take_advertisement(&mut input)?),
         QUERY => Message::Query,
         RESIGNATION => {
-            let (id, vip, term) = (input.u32()?, VipId(input.u64()?), input.u32()?);
-            let (has_successor, successor) = (input.bool()?, MemberId(input.u64()?));
+            let id = input.u32()?;
+            let vip = VipId(input.u64()?);
+            let term = input.u32()?;
+            let has_successor = input.bool()?;
+            let successor = MemberId(input.u64()?);
             Message::Resignation(Resignation {
                 id,
                 vip,
@@ -195,7 +198,8 @@ fn put_ports(out: &mut Vec<u8>, ports: Option<&BTreeSet<PortId>>) {
 }
 
 fn take_ports(input: &mut Input<'_>) -> Result<Option<BTreeSet<PortId>>, Reject> {
-    let (is_known, ports) = (input.bool()?, input.list(|input| Ok(PortId(input.u32()?)))?);
+    let is_known = input.bool()?;
+    let ports = input.list(|input| Ok(PortId(input.u32()?)))?;
     Ok(is_known.then(|| ports.into_iter().collect()))
 }
 
@@ -326,7 +330,8 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
         pinned,
         has_neighbour,
     ] = [0, 1, 2, 3, 4, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
-    let (term, mac) = (input.u32()?, Mac(input.bytes()?));
+    let term = input.u32()?;
+    let mac = Mac(input.bytes()?);
     let position = if has_position { input.u16()? } else { 0 };
     let held_for = Duration::from_millis(100) * if is_held { input.u32()? } else { 0 };
     let reported_holder = if has_holder {
@@ -355,7 +360,9 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
         ),
     };
     let more = input.u8()?;
-    let (in_ring, path, serves) = (more & 1 == 1, verdict(more >> 1 & 3), more >> 5 & 1 == 1);
+    let in_ring = more & 1 == 1;
+    let path = verdict(more >> 1 & 3);
+    let serves = more >> 5 & 1 == 1;
     let path_failure = [
         None,
         Some(PathFailure::Unresolved),

@@ -127,11 +127,9 @@ pub fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
             .first_chunk::<16>()
             .map(|octets| Ipv6Addr::from(*octets))
     };
-    let (source, destination, target) = (
-        address(&header[8..])?,
-        address(&header[24..])?,
-        address(&fields[8..])?,
-    );
+    let source = address(&header[8..])?;
+    let destination = address(&header[24..])?;
+    let target = address(&fields[8..])?;
     if fields[1] != 0 || target.is_multicast() || checksum(source, destination, message) != 0 {
         return None;
     }

@@ -320,7 +320,8 @@ impl Envelope {
         for (id, incarnation, highest) in &saved.senders {
             if let Ok(known) = self.sender(MemberId(*id).into(), now) {
                 known.accept(Incarnation(*incarnation));
-                (known.highest, known.received) = (*highest, u128::MAX);
+                known.highest = *highest;
+                known.received = u128::MAX;
             }
         }
     }
@@ -490,7 +491,9 @@ impl Envelope {
         }
         known.accept(incarnation);
         // Everything that was sent before the proof can be a recording.
-        (known.highest, known.received, known.last_seen) = (counter, u128::MAX, now);
+        known.highest = counter;
+        known.received = u128::MAX;
+        known.last_seen = now;
         Ok(Opened::Proven(sender.id))
     }
 
@@ -538,7 +541,8 @@ pub struct SavedEnvelope {
 impl Sender {
     fn accept(&mut self, incarnation: Incarnation) {
         self.incarnation = Some(incarnation);
-        (self.highest, self.received) = (0, 0);
+        self.highest = 0;
+        self.received = 0;
         self.proofs += 1;
         self.reassembly = Reassembly::default();
     }

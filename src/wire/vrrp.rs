@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn advertisements_have_the_same_bytes_as_those_of_keepalived() {
-        let (second, addresses) = (Duration::from_secs(1), vec![ip("10.77.0.100")]);
+        let second = Duration::from_secs(1);
+        let addresses = vec![ip("10.77.0.100")];
         let mut it = Advertisement {
             version: 2,
             vrid: 51,
@@ -159,18 +160,22 @@ mod tests {
             "224.0.0.18",
             "2133670100016d190a4d00640000000000000000",
         );
-        (it.interval, it.password) = (second * 2, Some(*b"mylittle"));
+        it.interval = second * 2;
+        it.password = Some(*b"mylittle");
         assert_bytes(
             &it,
             "10.77.0.1",
             "10.77.0.2",
             "213367010102b15b0a4d00646d796c6974746c65",
         );
-        (it.version, it.interval, it.password) = (3, second / 2, None);
+        it.version = 3;
+        it.interval = second / 2;
+        it.password = None;
         assert_bytes(&it, "10.77.0.1", "224.0.0.18", "313367010032720b0a4d0064");
         assert_bytes(&it, "10.77.0.1", "10.77.0.2", "31336701003247cf0a4d0064");
-        (it.priority, it.interval, it.addresses) =
-            (101, second, vec![ip("fe80::51"), ip("fd00:77::100")]);
+        it.priority = 101;
+        it.interval = second;
+        it.addresses = vec![ip("fe80::51"), ip("fd00:77::100")];
         let hex =
             "3133650200646dedfe800000000000000000000000000051fd000077000000000000000000000100";
         assert_bytes(&it, "fe80::1", "ff02::12", hex);

@@ -19,14 +19,13 @@ pub(crate) struct Page {
 impl Page {
     /// All pages, except those in the folders of builds and of other programs.
     pub(crate) fn all() -> Vec<Self> {
-        let (mut pages, mut folders) = (Vec::new(), vec![PathBuf::from(".")]);
+        let mut pages = Vec::new();
+        let mut folders = vec![PathBuf::from(".")];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).expect("the folder is readable") {
                 let entry = entry.expect("the folder is readable");
-                let (path, name) = (
-                    entry.path(),
-                    entry.file_name().to_string_lossy().into_owned(),
-                );
+                let path = entry.path();
+                let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     let is_hidden = name.starts_with('.') && name != ".github";
                     let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
@@ -123,7 +122,8 @@ impl Page {
                 .to_lowercase()
                 .replace(' ', "-");
             first.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
-            let (mut anchor, mut repetition) = (first.clone(), 0);
+            let mut anchor = first.clone();
+            let mut repetition = 0;
             while !anchors.insert(anchor) {
                 repetition += 1;
                 anchor = format!("{first}-{repetition}");

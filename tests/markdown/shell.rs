@@ -38,7 +38,9 @@ fn is_assignment(word: &str) -> bool {
 fn split(script: &str) -> Vec<Vec<String>> {
     let script = format!("{}\n", script.replace("\\\n", " "));
     let mut letters = script.chars().peekable();
-    let (mut commands, mut words, mut word) = (Vec::new(), Vec::new(), String::new());
+    let mut commands = Vec::new();
+    let mut words = Vec::new();
+    let mut word = String::new();
     let mut is_redirected = false;
     while let Some(letter) = letters.next() {
         match letter {

@@ -99,7 +99,8 @@ impl World {
     }
 
     fn advertise(&mut self, index: usize, advertisement: Advertisement) {
-        let (now, local) = (self.now, self.local(index));
+        let now = self.now;
+        let local = self.local(index);
         let Some(daemon) = &mut self.machines[index].daemon else {
             return;
         };

@@ -292,7 +292,8 @@ fn check_views(world: &World) -> Result<(), String> {
                 let backends = service.backends().iter().zip(other_service.backends());
                 for (backend, (known, own)) in backends.enumerate() {
                     if known.views().get(member(other_index)) != own.verdict() {
-                        let (index, other) = (index + 1, other_index + 1);
+                        let index = index + 1;
+                        let other = other_index + 1;
                         return Err(format!(
                             "n{index} lacks the verdict of n{other} on backend {backend}"
                         ));
@@ -394,7 +395,8 @@ fn own_priority(world: &World, vip: usize, index: usize) -> Option<u8> {
     if !machine.daemon_runs() || !machine.link || world.common.witness == Some(index) {
         return None;
     }
-    let (daemon, local) = (machine.daemon.as_ref()?, world.local(index));
+    let daemon = machine.daemon.as_ref()?;
+    let local = world.local(index);
     let is_drained = daemon.core.overrides().node(&node_name(index), local) != AdminState::Ready;
     if is_drained || daemon.core.vips()[vip].is_held_down(local) {
         return None;

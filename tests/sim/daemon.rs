@@ -183,7 +183,8 @@ impl World {
             return Some(step);
         }
         let daemon = self.daemon_mut(index);
-        (daemon.stopped, daemon.pending) = (true, Some(step));
+        daemon.stopped = true;
+        daemon.pending = Some(step);
         None
     }
 
@@ -259,7 +260,8 @@ impl World {
             Action::Ask => daemon.is_asking = true,
             Action::Start(holds) => self.start_next_guard(index, &holds),
             Action::KillHung | Action::KillOutdated => {
-                (daemon.guard, daemon.guard_lost) = (None, false);
+                daemon.guard = None;
+                daemon.guard_lost = false;
                 daemon.reports.clear();
                 self.trace
                     .note(self.now, || format!("n{} gives its guard up", index + 1));
@@ -275,7 +277,8 @@ impl World {
 
     /// Ends a round. False if the next one begins at once.
     fn sleep(&mut self, index: usize, deadline: Time, rounds: u32) -> bool {
-        let (local, vips) = (self.local(index), self.common.vips);
+        let local = self.local(index);
+        let vips = self.common.vips;
         let (inputs, outputs) = std::mem::take(&mut self.daemon_mut(index).work);
         // The limit is for up to four VIPs.
         self.invariants.check_outputs(
@@ -315,7 +318,8 @@ impl World {
         if datagram.to != index {
             return None;
         }
-        let (from, sender) = (datagram.from, datagram.incarnation);
+        let from = datagram.from;
+        let sender = datagram.incarnation;
         let me = self.daemon_mut(index).incarnation;
         match &*datagram.payload {
             Payload::Guard { id, resignation } => {
@@ -379,7 +383,8 @@ impl World {
         if !self.machines[index].daemon_runs() {
             return;
         }
-        let (local, machines) = (self.local(index), self.machines.len());
+        let local = self.local(index);
+        let machines = self.machines.len();
         let machine = &mut self.machines[index];
         (machine.node, machine.config) = machine.file.clone();
         let settings = settings(index, machines, &machine.node, machine.config, &self.common);
@@ -398,7 +403,8 @@ impl World {
 
     /// A new daemon takes over from a running one, with its sockets. It replaces the guard.
     pub(crate) fn upgrade(&mut self, index: usize) {
-        let (local, machine) = (self.local(index), &self.machines[index]);
+        let local = self.local(index);
+        let machine = &self.machines[index];
         let is_at_rest = |old: &Daemon| {
             old.core.can_save(local) && old.supervisor.is_at_rest() && !old.is_stopping
         };
@@ -423,7 +429,8 @@ impl World {
         let daemon = self.daemon_mut(index);
         let members = daemon.core.members().iter().map(|(from, member)| {
             let message = Message::Advertisement(member.advertisement().clone());
-            let (address, incarnation) = (member.address(), member.incarnation());
+            let address = member.address();
+            let incarnation = member.incarnation();
             (
                 Input::Received {
                     from,
@@ -455,8 +462,10 @@ impl World {
         core.restore(&state, members.chain(overrides).collect(), local);
         daemon.supervisor = Supervisor::new(&core);
         daemon.supervisor.take_over(&core, local);
-        (daemon.core, daemon.round, daemon.guard, daemon.guard_lost) =
-            (core, Round::default(), None, false);
+        daemon.core = core;
+        daemon.round = Round::default();
+        daemon.guard = None;
+        daemon.guard_lost = false;
         (daemon.path_checks, daemon.reports, daemon.orders) = Default::default();
         self.report_host(index);
         self.read_entries_again(index);

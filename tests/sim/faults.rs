@@ -305,7 +305,8 @@ impl Faults {
     pub(crate) fn add_reloads(&mut self, random: &mut Random, nodes: &[Node]) {
         for config in 2..2 + random.below(3) as u64 {
             let machine = random.below(nodes.len());
-            let (at, before) = (random.up_to(self.heal_at), &nodes[machine]);
+            let at = random.up_to(self.heal_at);
+            let before = &nodes[machine];
             let base_priority = 90 + random.below(20) as u8;
             let base_priority = random.pick(&[before.base_priority, base_priority]);
             let preempt = random.coin();
@@ -351,8 +352,9 @@ impl Faults {
     /// Adds firewalls that let path checks fail until everything is healed.
     pub(crate) fn add_path_faults(&mut self, random: &mut Random, nodes: usize) {
         for _ in 0..random.below(3) {
-            let (as_holder, ports, as_checker) =
-                (random.below(4) > 0, random.coin(), random.below(4) == 0);
+            let as_holder = random.below(4) > 0;
+            let ports = random.coin();
+            let as_checker = random.below(4) == 0;
             let faults = PathFaults {
                 as_holder,
                 ports,
@@ -402,7 +404,8 @@ impl Faults {
             .max_by_key(|machine| nodes[*machine].base_priority)
             .unwrap_or(0);
         for _ in 0..=random.below(2) {
-            let (at, kind) = (random.up_to(self.heal_at), random.below(6));
+            let at = random.up_to(self.heal_at);
+            let kind = random.below(6);
             let ends_at = at + random.up_to(Duration::from_secs(3));
             for machine in 0..nodes.len() {
                 if random.below(3) > 0 {
@@ -411,7 +414,8 @@ impl Faults {
                     self.events.extend(end.map(|end| (ends_at, end)));
                 }
             }
-            let (other, mut at) = (random.below(nodes.len()), at);
+            let other = random.below(nodes.len());
+            let mut at = at;
             let machine = random.pick(&[best, best, other]);
             // At the second time the VIP returns to a node on which it drains.
             for _ in 0..=random.below(2) {
@@ -491,7 +495,8 @@ pub(crate) fn draw_stalls(
     longest: Duration,
     end: Duration,
 ) -> Vec<(Duration, Fault)> {
-    let (mut at, mut events) = (Duration::ZERO, Vec::new());
+    let mut at = Duration::ZERO;
+    let mut events = Vec::new();
     while at < end {
         at += random.between(Duration::from_millis(100), Duration::from_millis(600));
         events.push((
@@ -710,7 +715,8 @@ fn draw_guard_fault(kind: usize, machine: usize, random: &mut Random) -> (Fault,
             )
         }
         _ => {
-            let (counts_all, longest) = (random.below(4) == 0, random.pick(&[150, 1500, 3500]));
+            let counts_all = random.below(4) == 0;
+            let longest = random.pick(&[150, 1500, 3500]);
             let stall = Stall {
                 in_guard: kind < 5,
                 after: random.below(if counts_all { 40 } else { 5 }),

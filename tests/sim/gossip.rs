@@ -218,20 +218,20 @@ impl World {
 
     /// Returns whether the state has changed.
     fn update_own_entry(&mut self, index: usize) -> bool {
-        let (now, config) = (self.now, self.machines[index].config);
+        let now = self.now;
+        let config = self.machines[index].config;
         let Some(daemon) = &mut self.machines[index].daemon else {
             return false;
         };
-        (
-            daemon.gossip.is_publication_scheduled,
-            daemon.gossip.published_at,
-        ) = (false, now);
+        daemon.gossip.is_publication_scheduled = false;
+        daemon.gossip.published_at = now;
         let state = PublishedState::of(index, daemon, config);
         let own = daemon.gossip.entries[index].as_ref();
         if own.is_some_and(|own| *own.state == state) {
             return false;
         }
-        let (incarnation, version) = (daemon.incarnation, own.map_or(1, |own| own.version + 1));
+        let incarnation = daemon.incarnation;
+        let version = own.map_or(1, |own| own.version + 1);
         daemon.gossip.entries[index] = Some(Entry {
             incarnation,
             version,
@@ -367,7 +367,8 @@ impl World {
 
     /// Stores newer entries, and passes what has changed to the core.
     fn read_entries(&mut self, index: usize, theirs: &[Option<Entry>]) {
-        let (local, wall_clock) = (self.local(index), self.wall_clock(index));
+        let local = self.local(index);
+        let wall_clock = self.wall_clock(index);
         let config = self.machines[index].config;
         let Some(daemon) = &mut self.machines[index].daemon else {
             return;

@@ -201,7 +201,8 @@ impl GuardProcess {
 impl World {
     /// Lets a guard work until it has to wait, and schedules its next wake-up.
     pub(crate) fn run_guard(&mut self, index: usize) {
-        let (now, machine) = (self.now, &mut self.machines[index]);
+        let now = self.now;
+        let machine = &mut self.machines[index];
         let can_run = machine.runs();
         let Some(mut process) = machine
             .guard
@@ -239,7 +240,8 @@ impl World {
 
     /// The loop of the process. Returns when it can continue, in simulation time.
     fn work(&mut self, index: usize, process: &mut GuardProcess) -> Option<Time> {
-        let (now, local) = (self.now, self.local(index));
+        let now = self.now;
+        let local = self.local(index);
         let mut has_read_all = false;
         while !process.stopped && !process.has_ended {
             if let Some((call, leases)) = process.renewal.take_if(|(call, _)| now >= call.ends_at) {
@@ -294,7 +296,8 @@ impl World {
 
     /// Begins an action. The process can stall before its effect, or after it.
     fn begin(&mut self, index: usize, process: &mut GuardProcess, action: Action, local: Time) {
-        let (now, kernel) = (self.now, &self.machines[index].kernel);
+        let now = self.now;
+        let kernel = &self.machines[index].kernel;
         let waits = process.waits_for_kernel(&action);
         let ends_at = match &action {
             Action::Pause(time) => now + *time,
@@ -359,7 +362,8 @@ impl World {
         call: Call,
         leases: &[(usize, Entry)],
     ) {
-        let (now, machine) = (self.now, &mut self.machines[index]);
+        let now = self.now;
+        let machine = &mut self.machines[index];
         if now > call.begins_at {
             machine.record_delay(now);
         }
@@ -434,7 +438,8 @@ impl World {
 /// The actions of the guards.
 impl World {
     fn act(&mut self, index: usize, process: &mut GuardProcess, action: Action, decided_at: Time) {
-        let (now, local) = (self.now, self.local(index));
+        let now = self.now;
+        let local = self.local(index);
         let all = 0..process.guard.vips().len();
         if process.waits_for_kernel(&action) {
             self.trace
@@ -641,7 +646,8 @@ impl World {
         vips: &[usize],
         decided_at: Time,
     ) {
-        let (now, local) = (self.now, self.local(index));
+        let now = self.now;
+        let local = self.local(index);
         let leases = process.entries(vips);
         self.write_move_rules(index, process);
         let kernel = &mut self.machines[index].kernel;
@@ -696,7 +702,8 @@ impl World {
 
     /// Reports the state of the link if it has changed, and looks for missing addresses.
     fn read_interface(&mut self, index: usize, process: &mut GuardProcess) {
-        let (machine, local) = (&self.machines[index], self.local(index));
+        let machine = &self.machines[index];
+        let local = self.local(index);
         let has_changed = process.reported_link.replace(machine.link) != Some(machine.link);
         let state = if machine.link {
             LinkState::Up

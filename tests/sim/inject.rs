@@ -64,7 +64,9 @@ impl World {
                 let machine = &mut self.machines[*machine];
                 machine.kernel.clear(now);
                 machine.guard = None;
-                (machine.daemon, machine.paused, machine.powered) = (None, None, false);
+                machine.daemon = None;
+                machine.paused = None;
+                machine.powered = false;
             }
             Fault::Start(machine) => {
                 self.resume(*machine);
@@ -324,7 +326,8 @@ impl World {
         if !self.machines[*machine].daemon_runs() {
             return;
         }
-        let (wall_clock, local) = (self.wall_clock(*machine), self.local(*machine));
+        let wall_clock = self.wall_clock(*machine);
+        let local = self.local(*machine);
         let Some(daemon) = &self.machines[*machine].daemon else {
             return;
         };

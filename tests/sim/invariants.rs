@@ -198,7 +198,8 @@ impl Invariants {
 
     /// Checks the current state of the world.
     pub(crate) fn check(&mut self, world: &World) {
-        let (mut answered, mut doubles) = (0, 0);
+        let mut answered = 0;
+        let mut doubles = 0;
         for (index, machine) in world.machines.iter().enumerate() {
             if machine.runs() {
                 doubles |= answered & machine.kernel.answering;

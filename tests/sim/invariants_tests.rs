@@ -155,7 +155,9 @@ fn an_address_that_outlasts_the_fence_of_a_dead_daemon_is_reported() {
 #[test]
 fn a_healthy_holder_that_yields_without_draining_is_reported() {
     let mut world = cluster(&Common::plain(INTERVAL));
-    let (from, to, cause) = (VipState::Active, VipState::Backup, Cause::Conflict);
+    let from = VipState::Active;
+    let to = VipState::Backup;
+    let cause = Cause::Conflict;
     let transition = Transition {
         vip: vip_id(0),
         from,

@@ -32,7 +32,9 @@ fn silence(
     first: usize,
     time: Duration,
 ) -> Duration {
-    let (begin, mut silence, mut faults) = (world.now, Duration::ZERO, faults.iter().peekable());
+    let begin = world.now;
+    let mut silence = Duration::ZERO;
+    let mut faults = faults.iter().peekable();
     while world.now < begin + time {
         while let Some((_, fault)) = faults.next_if(|(at, _)| begin + *at <= world.now) {
             world.inject(fault);
@@ -61,7 +63,8 @@ fn nodes_that_stall_again_and_again_move_no_vip_and_lose_no_packet() {
     ] {
         for seed in 0..48 / nodes as u64 {
             let mut world = cluster_with(nodes, seed, &Common::defaults(majority));
-            let (begin, minute) = (world.now, Duration::from_secs(60));
+            let begin = world.now;
+            let minute = Duration::from_secs(60);
             let faults = stalls(&mut world, minute);
             let silence = silence(&mut world, &faults, 0, minute);
             let transitions = world.invariants.transitions_since(begin);
@@ -78,7 +81,8 @@ fn nodes_that_stall_again_and_again_move_no_vip_and_lose_no_packet() {
 fn a_power_off_during_the_stalls_costs_little_more_than_the_longest_stall() {
     for seed in 0..300 {
         let mut world = cluster_with(2 + seed as usize % 2, seed, &Common::defaults(false));
-        let (before, after) = (Duration::from_secs(3), Duration::from_secs(4));
+        let before = Duration::from_secs(3);
+        let after = Duration::from_secs(4);
         let mut faults = stalls(&mut world, before + after);
         faults.insert(
             faults.partition_point(|(at, _)| *at < before),
@@ -95,17 +99,16 @@ fn a_power_off_during_the_stalls_costs_little_more_than_the_longest_stall() {
 #[test]
 fn a_daemon_that_is_late_by_almost_the_hang_timeout_keeps_its_vip() {
     for seed in 0..80 {
-        let (majority, guard) = (seed & 1 == 1, seed & 2 == 2);
+        let majority = seed & 1 == 1;
+        let guard = seed & 2 == 2;
         let mut world = cluster_with(3, seed, &Common::defaults(majority));
         wait_about(&mut world, Duration::ZERO);
-        let (begin, stop) = (
-            world.now,
-            Fault::Stop {
-                machine: 0,
-                daemon: true,
-                guard,
-            },
-        );
+        let begin = world.now;
+        let stop = Fault::Stop {
+            machine: 0,
+            daemon: true,
+            guard,
+        };
         // The second stall begins before the next regular renewal of the hold.
         let faults = [
             (0, &stop),
@@ -242,10 +245,8 @@ fn daemons_that_run_only_in_short_time_slices_still_take_a_vip_over() {
         (0..20).flat_map(|seed| [(Fault::PowerOff(0), seed), (Fault::Terminate(0), seed)])
     {
         let mut world = cluster_with(2 + seed as usize % 3, seed, &Common::defaults(false));
-        let (time, mut faults) = (
-            Duration::from_secs(40),
-            vec![(Duration::from_secs(1), fault.clone())],
-        );
+        let time = Duration::from_secs(40);
+        let mut faults = vec![(Duration::from_secs(1), fault.clone())];
         for machine in 1..world.machines.len() {
             let mut at = Duration::ZERO;
             while at < time {

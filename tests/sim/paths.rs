@@ -56,8 +56,9 @@ fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usiz
             },
         });
     }
-    let (end, mut holders, mut most_checks) =
-        (world.now + Duration::from_secs(seconds), Vec::new(), 0);
+    let end = world.now + Duration::from_secs(seconds);
+    let mut holders = Vec::new();
+    let mut most_checks = 0;
     while world.now < end {
         let checks = world
             .machines

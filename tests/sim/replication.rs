@@ -160,9 +160,11 @@ impl Cluster {
     }
 
     fn run_forwarder(&mut self, node: usize, arrived: &[(usize, usize, Message)]) {
-        let (local, stream) = (self.world.local(node), self.world.random.next());
+        let local = self.world.local(node);
+        let stream = self.world.random.next();
         let now = self.epoch + self.world.now.since(Time::ZERO);
-        let (machine, kernel) = (&self.world.machines[node], &mut self.kernels[node]);
+        let machine = &self.world.machines[node];
+        let kernel = &mut self.kernels[node];
         if !machine.powered {
             kernel.clear();
         }

@@ -60,7 +60,9 @@ pub(crate) fn follow(world: &World, vip: usize, first: usize, owner: usize) -> F
 /// Lets time pass. No packet for one of the `owners` may cause a reset. Returns for how long some
 /// were dropped.
 fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
-    let (end, step, mut dropped) = (world.now + time, Duration::from_millis(1), Duration::ZERO);
+    let end = world.now + time;
+    let step = Duration::from_millis(1);
+    let mut dropped = Duration::ZERO;
     let mut last_holder = None;
     while world.now < end {
         world.run_to(world.now + step);
@@ -121,7 +123,8 @@ fn serving(world: &mut World, index: usize) -> usize {
 #[test]
 fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
     for (nodes, majority) in [(3, false), (5, true), (16, false)] {
-        let (drain_time, gossip) = (SECOND * 60, Some(SECOND / 5));
+        let drain_time = SECOND * 60;
+        let gossip = Some(SECOND / 5);
         let common = Common {
             is_all_active: true,
             drain_time,
@@ -158,7 +161,8 @@ fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
         watch(&mut world, &all, SECOND);
         assert_eq!(watch(&mut world, &all, SECOND), Duration::ZERO);
 
-        let (last, living) = (nodes - 1, &all[..nodes - 1]);
+        let last = nodes - 1;
+        let living = &all[..nodes - 1];
         world.inject(&Fault::PowerOff(last));
         assert!(watch(&mut world, living, SECOND * 5) <= Duration::from_millis(320));
         assert_eq!(

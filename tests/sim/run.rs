@@ -87,8 +87,9 @@ impl Scenario {
             random.pick(&[None, None, Some(Listens::Everywhere), Some(Listens::OnVips)]);
         draw_gossip_features(random, nodes.len(), &mut common);
         if vips == Vips::Group {
-            (common.grouped, common.vips, common.placement) =
-                (true, common.vips.max(2), Placement::Address);
+            common.grouped = true;
+            common.vips = common.vips.max(2);
+            common.placement = Placement::Address;
         }
         common.is_all_active = vips == Vips::AllActive;
 
@@ -399,7 +400,8 @@ fn draw_cluster(random: &mut Random) -> (Common, Vec<Node>) {
         check_interval: Some(Duration::from_millis(random.pick(&[200, 500, 1000]))),
         ..Common::plain(Duration::from_millis(interval))
     };
-    let (has_equals, all_preempt) = (random.below(3) == 0, random.below(4) > 0);
+    let has_equals = random.below(3) == 0;
+    let all_preempt = random.below(4) > 0;
     let has_address_owner = random.below(8) == 0;
     let service = random
         .pick(&[None, Some(0), Some(-30), Some(20)])

@@ -50,16 +50,15 @@ fn a_takeover_costs_the_same_with_64_nodes_as_with_2() {
     {
         let mut world = cluster_with(nodes, 1, &Common::defaults(majority));
         world.run_to(world.now + SECOND * 2);
-        let (begin, mut outage) = (world.now, Duration::ZERO);
+        let begin = world.now;
+        let mut outage = Duration::ZERO;
         let takeover = traffic(&mut world, |world| outage = power_off(world, 1));
         // A dead member counts for a while when the nodes choose their interval.
         world.run_to(world.now + SECOND);
         let at_rest = traffic(&mut world, |_| ());
         let more = takeover.messages.saturating_sub(at_rest.messages) / (nodes - 1);
-        let (quorum, rate) = (
-            if majority { "majority" } else { "none" },
-            at_rest.messages / (nodes - 1) / 3,
-        );
+        let quorum = if majority { "majority" } else { "none" };
+        let rate = at_rest.messages / (nodes - 1) / 3;
         println!(
             "| {nodes} | {quorum} | {rate} | {more} | {} | {} ms |",
             takeover.broadcasts,
@@ -148,7 +147,9 @@ fn start_on_busy_machines(nodes: usize, majority: bool, seed: u64) -> Vec<usize>
         ..Common::defaults(majority)
     };
     let mut world = World::new(seed, &settings, &common, &vec![0; nodes], Trace::silent());
-    let (begin, mut faults, mut listen_times) = (world.now, Vec::new(), Vec::new());
+    let begin = world.now;
+    let mut faults = Vec::new();
+    let mut listen_times = Vec::new();
     for machine in 0..nodes {
         let at = world.random.up_to(SECOND * 3 / 10);
         let slow_kernel = |delay| Fault::SlowKernel { machine, delay };
@@ -166,7 +167,8 @@ fn start_on_busy_machines(nodes: usize, majority: bool, seed: u64) -> Vec<usize>
         service: SERVICE_ID,
         listening,
     };
-    let (mut faults, mut holders) = (faults.into_iter().peekable(), Vec::new());
+    let mut faults = faults.into_iter().peekable();
+    let mut holders = Vec::new();
     while world.now < begin + SECOND * 8 {
         while let Some((_, fault)) = faults.next_if(|(at, _)| begin + *at <= world.now) {
             world.inject(&fault);

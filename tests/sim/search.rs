@@ -140,7 +140,8 @@ fn without_repetitions(
 
 /// Calls `search` for each cluster and situation. It returns the results of its runs.
 fn search_all(faults: &str, search: impl Fn(&(Situation, usize, bool)) -> Vec<Result<(), String>>) {
-    let (mut runs, mut failures) = (0, Vec::new());
+    let mut runs = 0;
+    let mut failures = Vec::new();
     for situation in [
         Situation::Start,
         Situation::Takeover,

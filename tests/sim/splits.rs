@@ -280,19 +280,15 @@ fn a_move_that_replaces_another_goes_through_no_third_node() {
         (0..3).for_each(|machine| world.start(machine));
         world.run_to(world.now + SECOND * 5);
         for to in [1, 2] {
-            let (target, value) = (
-                OverrideTarget::Vip { vip: vip_name(0) },
-                OverrideValue::Holder(Some(member(to))),
-            );
-            let (command, begin) = (
-                OperatorCommand {
-                    machine: to - 1,
-                    target,
-                    value,
-                    lasting: None,
-                },
-                world.now,
-            );
+            let target = OverrideTarget::Vip { vip: vip_name(0) };
+            let value = OverrideValue::Holder(Some(member(to)));
+            let command = OperatorCommand {
+                machine: to - 1,
+                target,
+                value,
+                lasting: None,
+            };
+            let begin = world.now;
             world.inject_for(&Fault::Command(command), SECOND * 3);
             assert_eq!(
                 (holders(&world), world.invariants.transitions_since(begin)),

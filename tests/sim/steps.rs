@@ -87,7 +87,8 @@ impl World {
         };
         self.trace
             .note(self.now, || format!("-- {effect:?} at {step:?}"));
-        let (machine, daemon) = (step.machine, step.place == Place::Daemon);
+        let machine = step.machine;
+        let daemon = step.place == Place::Daemon;
         let faults = match effect {
             Effect::Lose | Effect::Delay(_) => vec![],
             Effect::Pause(time) => vec![(time, Fault::Continue(machine))],

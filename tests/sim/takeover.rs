@@ -80,7 +80,8 @@ pub(crate) fn wait_about(world: &mut World, time: Duration) {
 /// The longest time within the next 3 s during which no node answers for the VIP.
 pub(crate) fn longest_outage(world: &mut World) -> Duration {
     let end = world.now + Duration::from_secs(3);
-    let (mut answered_at, mut longest) = (world.now, Duration::ZERO);
+    let mut answered_at = world.now;
+    let mut longest = Duration::ZERO;
     while world.now < end {
         world.run_to(world.now + STEP);
         if world.machines.iter().any(|machine| machine.answers(0)) {
@@ -264,7 +265,8 @@ fn a_guard_that_hangs_or_dies_is_replaced_and_the_vip_stays() {
         ),
     ] {
         let mut world = pair(fenced);
-        let (begin, first_guard) = (world.now, guard_of_holder(&world));
+        let begin = world.now;
+        let first_guard = guard_of_holder(&world);
         world.inject(&fault);
         assert_answers_for(&mut world, Duration::from_secs(5));
         assert_ne!(guard_of_holder(&world), first_guard);

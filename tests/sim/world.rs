@@ -497,7 +497,8 @@ impl World {
             self.common.vips
         };
         let vips = (0..count).map(vip_id).map(vip).collect();
-        let (id, local) = (self.new_process(), self.machines[index].clock.local(at));
+        let id = self.new_process();
+        let local = self.machines[index].clock.local(at);
         self.machines[index].guard = Some(Box::new(GuardProcess::new(
             id,
             vips,
@@ -867,7 +868,8 @@ impl World {
     }
 
     pub(crate) fn check_kernel(&mut self, index: usize) {
-        let (now, local) = (self.now, self.local(index));
+        let now = self.now;
+        let local = self.local(index);
         let machine = &mut self.machines[index];
         machine.kernel.check_at.take_if(|at| now >= *at);
         if machine.paused.is_some() {

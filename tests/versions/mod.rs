@@ -193,27 +193,24 @@ fn envelopes() -> Vec<String> {
             [seed; 32],
         )
     };
-    let (first, second) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-    let (there, back) = (
-        Route {
-            from: first,
-            to: second,
-        },
-        Route {
-            from: second,
-            to: first,
-        },
-    );
+    let first = IpAddr::from([192, 0, 2, 1]);
+    let second = IpAddr::from([192, 0, 2, 2]);
+    let there = Route {
+        from: first,
+        to: second,
+    };
+    let back = Route {
+        from: second,
+        to: first,
+    };
     let reply = |envelope: &mut Envelope, datagram: &[u8], route| {
         let Ok(Opened::Reply(reply)) = envelope.open(datagram, route, Time::ZERO) else {
             panic!("no reply")
         };
         reply
     };
-    let (mut ha1, mut ha2) = (
-        envelope(Channel::Gossip, "ha1", 1),
-        envelope(Channel::Gossip, "ha2", 2),
-    );
+    let mut ha1 = envelope(Channel::Gossip, "ha1", 1);
+    let mut ha2 = envelope(Channel::Gossip, "ha2", 2);
     let challenge = reply(&mut ha2, &ha1.seal(b"hello", there).concat(), there);
     let proof = reply(&mut ha1, &challenge, back);
     let parts = ha1.seal(&[7; 1100], there);

@@ -218,7 +218,8 @@ impl Election {
         attempt: Option<Attempt>,
         situation: &Situation<'_>,
     ) -> State {
-        let (now, half) = (situation.now, situation.claim_time() / 2);
+        let now = situation.now;
+        let half = situation.claim_time() / 2;
         // R7: however long this node has paused, it gives an order only in the first half of a
         // claim.
         let mut attempt = attempt
@@ -365,7 +366,8 @@ impl Election {
                 ordered_at,
                 ..
             } => {
-                let (cause, phases) = (vacancy.cause, vacancy.phases(*ordered_at, situation.now));
+                let cause = vacancy.cause;
+                let phases = vacancy.phases(*ordered_at, situation.now);
                 self.state = Holding {
                     since: situation.now,
                     until: end,

@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_message_is_resent_at_growing_intervals_until_it_is_acknowledged() {
-        let (mut outbox, mut now) = (Outbox::default(), Time::ZERO);
+        let mut outbox = Outbox::default();
+        let mut now = Time::ZERO;
         outbox.push(PEER, RESIGNATION);
         let mut intervals = Vec::new();
         for _ in 0..4 {

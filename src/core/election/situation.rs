@@ -142,10 +142,8 @@ impl Situation<'_> {
     }
 
     fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time) -> bool {
-        let (own_age, other_age) = (
-            self.now.since(since),
-            vip.held_for + self.now.since(member.advertised_at()),
-        );
+        let own_age = self.now.since(since);
+        let other_age = vip.held_for + self.now.since(member.advertised_at());
         if self.own.rank > Rank::of(other) {
             !self.own.preempts && other_age > own_age + SENIORITY / 2
         } else {

@@ -89,7 +89,9 @@ impl Vacancy {
 
     /// A machine outside the cluster counts as a holder that has resigned to this node.
     pub(super) fn adopt(&mut self, me: MemberId) {
-        (self.cause, self.successor, self.probes_left) = (Cause::Moved, Some(me), LAST_PROBES);
+        self.cause = Cause::Moved;
+        self.successor = Some(me);
+        self.probes_left = LAST_PROBES;
     }
 
     fn follows_resignation(&self) -> bool {
@@ -169,8 +171,10 @@ impl Vacancy {
         } else {
             Duration::ZERO
         };
-        let (number, slot) = (self.place(situation) + 1, timing::slot(situation.vips));
-        let (slots_before, in_slot) = (number.ilog2(), 1 << number.ilog2());
+        let number = self.place(situation) + 1;
+        let slot = timing::slot(situation.vips);
+        let slots_before = number.ilog2();
+        let in_slot = 1 << number.ilog2();
         self.slots_from.max(free_at)
             + for_successor
             + slot * slots_before
@@ -251,7 +255,8 @@ impl Vacancy {
             }
         };
         if counts && self.restart(by_ip, situation) {
-            (self.responder, self.has_new_reply) = (Some(mac), true);
+            self.responder = Some(mac);
+            self.has_new_reply = true;
         }
     }
 

@@ -285,10 +285,8 @@ impl Guard {
                 // A hold whose lease is not renewed ends on its own.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
                 for vip in without(&vips, &refused) {
-                    let (hold, leased_until) = (
-                        self.vips[vip].hold.as_mut(),
-                        leased_at + self.timing.shortest_lease(),
-                    );
+                    let hold = self.vips[vip].hold.as_mut();
+                    let leased_until = leased_at + self.timing.shortest_lease();
                     if let Some(report) =
                         hold.and_then(|hold| hold.lease_renewed(leased_until, now))
                     {

@@ -64,10 +64,8 @@ fn walk(Mac(mac): Mac) -> impl Iterator<Item = usize> {
             .rotate_left(29)
     };
     let hash = mac.iter().fold(0, mix);
-    let (first, step) = (
-        hash as u32 as usize % BUCKETS,
-        (hash >> 32) as usize % (BUCKETS - 1) + 1,
-    );
+    let first = hash as u32 as usize % BUCKETS;
+    let step = (hash >> 32) as usize % (BUCKETS - 1) + 1;
     (0..BUCKETS).map(move |number| (first + number * step) % BUCKETS)
 }
 

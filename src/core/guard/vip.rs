@@ -260,7 +260,8 @@ pub(super) struct Hold {
 impl Hold {
     /// A new hold. The kernel adds the addresses after `now`, and keeps them until `leased_until`.
     pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
-        let (until, announcements) = (ordered_until.min(leased_until), Announcements::start(now));
+        let until = ordered_until.min(leased_until);
+        let announcements = Announcements::start(now);
         let fence_closes_at = ordered_until + FENCE_MARGIN;
         Self {
             until,

@@ -269,7 +269,8 @@ impl Members {
         }
         // It may be stopping or dead. Its next advertisement makes it a candidate again, and tells
         // whether clients are still connected.
-        (advertised.state, advertised.in_ring) = (VipState::Initialize, true);
+        advertised.state = VipState::Initialize;
+        advertised.in_ring = true;
         let last = member.resigned.entry(vip).or_default();
         *last = term.max(*last);
         self.summaries.entry(vip).or_default().has_ring = true;
@@ -702,7 +703,8 @@ impl Member {
     }
 
     fn news_since(&self, before: &Self) -> News {
-        let (new, old) = (&self.advertisement, &before.advertisement);
+        let new = &self.advertisement;
+        let old = &before.advertisement;
         let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
             || (new.leaving, new.config) != (old.leaving, old.config)

@@ -137,7 +137,8 @@ impl Candidate {
 
     /// Applies a new configuration.
     pub(crate) fn reload(&mut self, settings: VipSettings) {
-        (self.settings, self.group) = (settings, Group::default());
+        self.settings = settings;
+        self.group = Group::default();
         self.path.resolve();
     }
 
@@ -324,7 +325,8 @@ impl Candidate {
     /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
     /// The first reason that applies counts.
     pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
-        let (node, link) = (context.node, self.link.unwrap_or_default());
+        let node = context.node;
+        let link = self.link.unwrap_or_default();
         if node.settings.witness {
             Some(Cause::Ineligible)
         } else if node.stop.is_some() {

@@ -62,7 +62,8 @@ impl<'a> Measured<'a> {
 
     /// The first thing that `other` does and this node can't.
     pub(super) fn lacks(self, other: Self, vip: &VipSettings, counts: Counts) -> Option<Reason> {
-        let (own, theirs) = (self.abilities, other.abilities);
+        let own = self.abilities;
+        let theirs = other.abilities;
         let has_closed_port = || {
             let ports = own.closed_ports.as_ref().zip(theirs.closed_ports.as_ref());
             ports.is_some_and(|(own, theirs)| !own.is_subset(theirs))

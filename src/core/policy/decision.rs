@@ -155,7 +155,8 @@ impl<'a> Choice<'a> {
 
     /// Whether nothing suggests that a candidate serves the clients worse than this node.
     fn may_serve(&self, other @ (.., vip): &Advertising<'_>) -> bool {
-        let (own, theirs) = (self.own, Measured::of(other));
+        let own = self.own;
+        let theirs = Measured::of(other);
         !theirs.abilities.awaits_check
             && theirs
                 .lacks(own.measured(self.context), &own.settings, Counts::ALL)
@@ -187,7 +188,8 @@ impl<'a> Choice<'a> {
     /// These limit only the moves to a node that has recovered, and not those after the holder's
     /// own priority has dropped.
     fn objection_to_failback(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
-        let (own, Context { node, now, .. }) = (self.own, *self.context);
+        let own = self.own;
+        let Context { node, now, .. } = *self.context;
         if vip.path_failure.is_some()
             && member.advertisement().usable_services <= node.services.count_usable()
         {

@@ -105,7 +105,9 @@ mod tests {
 
     #[test]
     fn the_delay_of_repeated_failbacks_doubles_from_30_s_to_10_minutes() {
-        let (member, mut damping, mut now) = (MemberId(1), Damping::default(), at(1000));
+        let member = MemberId(1);
+        let mut damping = Damping::default();
+        let mut now = at(1000);
         damping.record_holder(member, now);
         for _ in 0..UNDAMPED {
             assert_eq!(
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn the_count_starts_again_after_20_minutes_and_when_the_member_has_left() {
-        let (member, mut damping) = (MemberId(1), Damping::default());
+        let member = MemberId(1);
+        let mut damping = Damping::default();
         damping.record_holder(member, at(0));
         (0..5).for_each(|_| damping.record_hand_over(member, at(0)));
         for _ in 0..UNDAMPED {
@@ -150,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_member_that_did_not_take_the_vip_is_tried_again_after_1_s_and_then_2_s() {
-        let (member, mut damping) = (MemberId(1), Damping::default());
+        let member = MemberId(1);
+        let mut damping = Damping::default();
         damping.record_holder(member, at(0));
         damping.record_hand_over(member, at(10));
         assert_eq!(damping.delayed_until(member, at(10)), Some(at(11)));

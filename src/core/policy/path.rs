@@ -122,7 +122,8 @@ impl Path {
     }
 
     pub(super) fn begin_hold(&mut self) {
-        (self.failure, self.has_succeeded) = (None, false);
+        self.failure = None;
+        self.has_succeeded = false;
     }
 
     /// Allows further hand-overs. A reload does that, too: it may have switched the checks off, so
@@ -176,6 +177,7 @@ impl Path {
 
     pub(super) fn record_hand_over(&mut self, is_worse: bool, now: Time) {
         count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
-        (self.failure, self.was_worse) = (Some(PathFailure::Unresolved), is_worse);
+        self.failure = Some(PathFailure::Unresolved);
+        self.was_worse = is_worse;
     }
 }

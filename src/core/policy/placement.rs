@@ -243,7 +243,8 @@ mod tests {
             more.insert(newcomer);
             let moved = even_out(&mut holders, &more);
             let shares: Vec<usize> = shares(&holders, &more).into_iter().map(|share| share.held).collect();
-            let (least, most) = (shares.iter().min().expect("one"), shares.iter().max().expect("one"));
+            let least = shares.iter().min().expect("one");
+            let most = shares.iter().max().expect("one");
             prop_assert!(most - least <= 1, "{:?}", shares);
             if !members.contains(&newcomer) {
                 prop_assert_eq!(moved, holders.values().filter(|holder| **holder == newcomer).count());

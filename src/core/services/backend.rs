@@ -245,8 +245,10 @@ impl Backend {
         if (self.admin, self.weight) == (admin, weight) {
             return None;
         }
-        let (was_maint, is_maint) = (self.admin == AdminState::Maint, admin == AdminState::Maint);
-        (self.admin, self.weight) = (admin, weight);
+        let was_maint = self.admin == AdminState::Maint;
+        let is_maint = admin == AdminState::Maint;
+        self.admin = admin;
+        self.weight = weight;
         if was_maint != is_maint {
             // There are no health checks in maintenance, so older results no longer apply.
             self.change(me, |backend| {

@@ -83,7 +83,8 @@ impl Health {
 
     /// Changes `rise` and `fall`. The verdict and the current run of results stay.
     pub fn set_thresholds(&mut self, rise: u32, fall: u32) {
-        (self.rise, self.fall) = (rise.max(1), fall.max(1));
+        self.rise = rise.max(1);
+        self.fall = fall.max(1);
     }
 
     /// Sets the verdict to `Unknown`: the latest results no longer apply.

@@ -99,7 +99,8 @@ impl Service {
     /// Applies new settings. Backends keep their state, except those that have another address. A
     /// complete round of health checks stays complete.
     fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
-        let (healthy, round_complete) = (self.is_healthy(), self.is_round_complete());
+        let healthy = self.is_healthy();
+        let round_complete = self.is_round_complete();
         let before = Arc::unwrap_or_clone(std::mem::take(&mut self.backends));
         let mut before: BTreeMap<_, _> = before
             .into_iter()

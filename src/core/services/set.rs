@@ -74,7 +74,8 @@ impl Services {
     /// Applies new settings. Services and checks keep their state by id.
     pub(crate) fn reload(&mut self, settings: &Settings) {
         // The saved state of an old daemon has none of these.
-        (self.me, self.positions) = (settings.me, Positions::of(&self.list));
+        self.me = settings.me;
+        self.positions = Positions::of(&self.list);
         self.list.iter_mut().for_each(Service::count_backends);
         let tracked = settings
             .vips
@@ -89,7 +90,8 @@ impl Services {
             .filter(|tracked| is_new(tracked) || self.added.contains(tracked))
             .collect();
         // The driver opens the listeners of a new service before the reload.
-        let (listening, round_complete) = (self.are_listening(), self.is_round_complete());
+        let listening = self.are_listening();
+        let round_complete = self.is_round_complete();
         let mut before: BTreeMap<_, _> = self
             .list
             .drain(..)

@@ -83,7 +83,8 @@ impl Draining {
     }
 
     pub(super) fn record_count(&mut self, connections: u64) {
-        (self.connections, self.is_empty) = (connections, connections == 0);
+        self.connections = connections;
+        self.is_empty = connections == 0;
         self.has_reset_programs = self.programs_cut_at.is_some();
     }
 
@@ -102,12 +103,16 @@ impl Draining {
         if self.programs_cut_at.is_none()
             && (is_stopping || are_programs_over(vip, self.since, cause, context))
         {
-            (self.programs_cut_at, self.counted_at, self.is_empty) = (Some(now), Time::ZERO, false);
+            self.programs_cut_at = Some(now);
+            self.counted_at = Time::ZERO;
+            self.is_empty = false;
         }
         if self.services_cut_at.is_none()
             && (is_stopping || self.cut_expired(vip, holder, context, outputs))
         {
-            (self.services_cut_at, self.counted_at, self.is_empty) = (Some(now), Time::ZERO, false);
+            self.services_cut_at = Some(now);
+            self.counted_at = Time::ZERO;
+            self.is_empty = false;
         }
         if self.has_ended(now) {
             return true;
@@ -121,7 +126,8 @@ impl Draining {
                 COUNT_INTERVAL
             }
         {
-            (self.counted_at, self.is_empty) = (now, false);
+            self.counted_at = now;
+            self.is_empty = false;
             // Also the connections of services that a reload has removed.
             outputs.extend(self.services_cut_at.map(|_| Output::CutConnections {
                 vip: vip.id,
@@ -230,10 +236,8 @@ fn has_other_writer(settings: &ServiceSettings, service: &Service, holder: Membe
             groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
         has(group, Verdict::Up).then_some(index)
     };
-    let (own, theirs) = (
-        group_in_use(&Backend::verdict),
-        group_in_use(&|backend| backend.views().get(holder)),
-    );
+    let own = group_in_use(&Backend::verdict);
+    let theirs = group_in_use(&|backend| backend.views().get(holder));
     own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
 }
 
@@ -245,7 +249,9 @@ mod tests {
     #[test]
     fn a_holder_has_another_writer_if_its_first_backend_that_is_up_is_another_one() {
         use Verdict::{Down, Unknown, Up};
-        let (me, holder, address) = (MemberId(1), MemberId(2), ([192, 0, 2, 1], 80).into());
+        let me = MemberId(1);
+        let holder = MemberId(2);
+        let address = ([192, 0, 2, 1], 80).into();
         let ids = [1, 2, 3].map(BackendId);
         let backend = |id| BackendSettings {
             id,

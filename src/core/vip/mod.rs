@@ -105,8 +105,8 @@ impl VipInstance {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
-        (self.membership, self.draining) =
-            (saved.membership, saved.draining_since.map(Draining::new));
+        self.membership = saved.membership;
+        self.draining = saved.draining_since.map(Draining::new);
     }
 
     pub(super) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
@@ -159,7 +159,8 @@ impl VipInstance {
             }
         }
         self.update_draining(context);
-        let (role, holder) = (self.role(context), self.holder(context));
+        let role = self.role(context);
+        let holder = self.holder(context);
         self.membership.update(
             &self.candidate.settings,
             role,
@@ -201,7 +202,8 @@ impl VipInstance {
                 Action::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold();
-                        (self.draining, self.released) = (None, None);
+                        self.draining = None;
+                        self.released = None;
                     } else if transition.from == VipState::Active {
                         self.released = Some((transition.at, transition.cause));
                     }
@@ -254,7 +256,8 @@ impl VipInstance {
         {
             self.release(true, context);
         }
-        let (holder, keeps_addresses) = (self.holder(context), self.keeps_addresses());
+        let holder = self.holder(context);
+        let keeps_addresses = self.keeps_addresses();
         // The end of the draining would cancel the order for the hold.
         let Some(draining) = self
             .draining
@@ -542,7 +545,8 @@ impl VipInstance {
 
     /// This node's part of an advertisement.
     pub(super) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
-        let (own, rank) = (&self.candidate, self.candidate.rank(context));
+        let own = &self.candidate;
+        let rank = self.candidate.rank(context);
         let holder = election::holder(context.members, self.id(), context.now);
         let reported_holder = holder.map(|(member, _, vip)| Holder {
             member,

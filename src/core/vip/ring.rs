@@ -136,7 +136,8 @@ impl Membership {
         let now = context.now;
         let is_member = role.holds || role.is_draining;
         self.joined_at = is_member.then(|| self.joined_at.unwrap_or(now));
-        (self.deadline, self.awaits_holder) = (None, false);
+        self.deadline = None;
+        self.awaits_holder = false;
         let others = if is_member || vip.is_all_active {
             self.others(vip.id, role, context)
         } else {
@@ -186,7 +187,8 @@ impl Membership {
 
     /// The other members, and those whose silence has begun recently.
     fn others<'a>(&mut self, vip: VipId, role: Role, context: &Context<'a>) -> Vec<Other<'a>> {
-        let (now, members) = (context.now, context.members);
+        let now = context.now;
+        let members = context.members;
         let holders = members
             .holders(vip)
             .filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_draining));
@@ -267,7 +269,8 @@ impl Membership {
     }
 
     fn leave(&mut self) -> Ring {
-        (self.others, self.is_reached) = (Vec::new(), None);
+        self.others = Vec::new();
+        self.is_reached = None;
         Ring::default()
     }
 

@@ -294,7 +294,8 @@ fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_ca
     let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
     node.core.vips[0].candidate.settings.is_all_active = true;
     node.run_for(INTERVAL * 30 + STEP);
-    (node.other, node.answered_by) = (None, Some((LOWER_MAC, true)));
+    node.other = None;
+    node.answered_by = Some((LOWER_MAC, true));
     node.run_for(node.core.timing().stale_time());
     assert!(node.core.vips()[0].is_draining());
     node.run_for(INTERVAL * 5);

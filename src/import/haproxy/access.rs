@@ -144,10 +144,8 @@ fn in_both_families(networks: &[&str], service: &Service) -> Vec<String> {
 /// addresses (RFC 3056) as IPv4.
 fn ipv6_parts(network: &str) -> Option<[String; 2]> {
     let (address, length) = network.split_once('/').unwrap_or((network, "32"));
-    let (address, length) = (
-        address.parse::<Ipv4Addr>().ok()?,
-        u32::from(length.parse::<u8>().ok()?),
-    );
+    let address = address.parse::<Ipv4Addr>().ok()?;
+    let length = u32::from(length.parse::<u8>().ok()?);
     let six_to_four = Ipv6Addr::from_bits(0x2002 << 112 | u128::from(address.to_bits()) << 80);
     Some([
         format!("{}/{}", address.to_ipv6_compatible(), 96 + length),
@@ -160,10 +158,8 @@ fn ipv6_parts(network: &str) -> Option<[String; 2]> {
 fn ipv4_part(network: &str) -> Option<String> {
     let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().to_bits();
     let (address, length) = network.split_once('/').unwrap_or((network, "128"));
-    let (address, length) = (
-        address.parse::<Ipv6Addr>().ok()?,
-        length.parse::<u32>().ok()?,
-    );
+    let address = address.parse::<Ipv6Addr>().ok()?;
+    let length = length.parse::<u32>().ok()?;
     let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
     let start = address
         .to_ipv4_mapped()
@@ -246,7 +242,8 @@ fn limit_per_client(
 
 /// The networks that the rules of one phase let pass, and the rules that name them.
 fn allowed<'s>(rules: &[&'s Line], lines: &[&'s Line]) -> Option<(Vec<&'s str>, Vec<&'s Line>)> {
-    let (mut networks, mut used) = (Vec::new(), Vec::new());
+    let mut networks = Vec::new();
+    let mut used = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         match (rule.word(2), clients(rule, 3, lines)) {
             ("accept", Some(Clients::Within(more))) => {

@@ -24,7 +24,8 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
         .iter()
         .filter(|line| line.word(0) == "bind")
         .map(|line| (*line, 1));
-    let (mut with_header, mut has_plain) = (Vec::new(), false);
+    let mut with_header = Vec::new();
+    let mut has_plain = false;
     for (line, position) in old_style.into_iter().chain(binds) {
         let addresses = line.word(position);
         let mut parameters = Parameters::default();
@@ -157,6 +158,7 @@ fn split(text: &str) -> Option<(String, u16, u16)> {
         host => host.to_owned(),
     };
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let (first, last) = (first.parse::<u16>().ok()?, last.parse::<u16>().ok()?);
+    let first = first.parse::<u16>().ok()?;
+    let last = last.parse::<u16>().ok()?;
     (first > 0 && first <= last).then_some((host, first, last))
 }

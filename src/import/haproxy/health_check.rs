@@ -334,10 +334,8 @@ impl HealthCheck {
     ) -> Result<(), Refusal> {
         let parameters = &server.parameters;
         let connections = self.connections(parameters)?;
-        let (first, encrypted) = (
-            &connections[0],
-            connections.iter().find(|connect| connect.tls),
-        );
+        let first = &connections[0];
+        let encrypted = connections.iter().find(|connect| connect.tls);
         let other_address = |connect: &Connect| {
             connect
                 .address

@@ -85,7 +85,9 @@ type File = (String, String);
 /// beginning: haproxy refuses a configuration that has a proxy twice.
 pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
     let mut nodes = Vec::new();
-    let (mut start, mut end, mut reason) = (0, 0, None);
+    let mut start = 0;
+    let mut end = 0;
+    let mut reason = None;
     let mut known = HashSet::new();
     for (index, (_, text)) in files.iter().enumerate() {
         let proxies = syntax::proxy_titles(text);

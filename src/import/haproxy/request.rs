@@ -26,7 +26,8 @@ impl Request {
             [path] => (None, *path, &[][..]),
             [method, path, rest @ ..] => (Some((*method).to_owned()), *path, rest),
         };
-        (request.method, request.path) = (method, Some(path.to_owned()));
+        request.method = method;
+        request.path = Some(path.to_owned());
         match rest {
             [] => {}
             [version, ..] if version.contains("\r\n") => {

@@ -179,7 +179,8 @@ fn read_connect(mut words: Words<'_>) -> Result<Connect, &'static str> {
             "port" => connect.port = Some(words.value()?.parse().map_err(|_| OTHER_CHECK)?),
             "addr" => {
                 let (address, port) = parse_address(words.value()?)?;
-                (connect.address, connect.port) = (Some(address), connect.port.or(port));
+                connect.address = Some(address);
+                connect.port = connect.port.or(port);
             }
             "comment" => _ = words.value()?,
             // chinthe always ends a conversation in an orderly way.
@@ -194,7 +195,9 @@ fn read_expect(
     is_http: bool,
     formats: &Formats<'_>,
 ) -> Result<Vec<Rule>, &'static str> {
-    let (mut is_negated, mut least, mut test) = (false, None, None);
+    let mut is_negated = false;
+    let mut least = None;
+    let mut test = None;
     let mut cells = Vec::new();
     while let Some(word) = words.keyword()? {
         match word {

@@ -202,7 +202,8 @@ pub(super) fn read(
         format!("{host}:{port}")
     };
     options.set_text(key::SERVICE_BACKEND_ADDRESS, &address);
-    let (is_checked, is_encrypted) = (parameters.is_checked(), check.is_encrypted(&parameters));
+    let is_checked = parameters.is_checked();
+    let is_encrypted = check.is_encrypted(&parameters);
     let context = Context {
         is_http: true,
         is_checked,

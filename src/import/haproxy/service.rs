@@ -239,7 +239,8 @@ fn routes<'p, 's>(
 }
 
 fn report_without_backend(front: &Proxy<'_>, report: &mut Report) {
-    let (line, title) = (front.header().number, front.title());
+    let line = front.header().number;
+    let title = front.title();
     if front.has("stats")
         || front
             .lines(report)
@@ -289,7 +290,8 @@ fn service(
         service.origin = format!("{}, {}", front.title(), back.title());
     }
     // Each server has the `default-server` lines above it.
-    let (mut defaults, mut servers) = (Parameters::default(), Vec::new());
+    let mut defaults = Parameters::default();
+    let mut servers = Vec::new();
     for line in &back_lines {
         match line.word(0) {
             "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
@@ -522,7 +524,8 @@ fn service(
             );
         }
         if service.backends.is_empty() && service.is_enabled() {
-            let (line, origin) = (service.line, service.origin.clone());
+            let line = service.line;
+            let origin = service.origin.clone();
             service.remark(
                 line,
                 Severity::Decide,

@@ -105,7 +105,8 @@ struct Variables<'h> {
 
 impl Variables<'_> {
     fn define(&mut self, line: &Line) {
-        let (name, value) = (line.word(1).to_owned(), Some(line.word(2).to_owned()));
+        let name = line.word(1).to_owned();
+        let value = Some(line.word(2).to_owned());
         match line.word(0) {
             "setenv" => drop(self.of_file.insert(name, value)),
             "presetenv" if self.value(&name).is_none() => drop(self.of_file.insert(name, value)),

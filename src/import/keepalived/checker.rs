@@ -242,7 +242,8 @@ impl<'s> Checker<'s> {
             Some((_, "1.1")) => (1, "Connection: close\r\n"),
             Some((line, _)) => return Err(line),
         };
-        let (mut steps, mut names) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut names = Vec::new();
         for url in block
             .children()
             .iter()

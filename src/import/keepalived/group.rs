@@ -121,7 +121,8 @@ pub(super) fn align(node: &mut Node, report: &mut Report) {
         let Some(group) = instance.group.clone() else {
             continue;
         };
-        let (line, name) = (instance.line, &instance.name);
+        let line = instance.line;
+        let name = &instance.name;
         if instance.priority == u8::MAX {
             instance.priority -= 1;
             report.note(

@@ -61,7 +61,8 @@ pub(super) fn read(
         line: block.number,
         ..defaults.clone()
     };
-    let (mut addresses, mut scripts) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut scripts = Vec::new();
     let mut state = "";
     for statement in block.children() {
         match statement.keyword() {
@@ -162,7 +163,9 @@ fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) 
 }
 
 fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) {
-    let (line, argument, quoted) = (statement.number, statement.argument(), statement.quote());
+    let line = statement.number;
+    let argument = statement.argument();
+    let quoted = statement.quote();
     match statement.keyword() {
         "interface" if is_interface(argument) => argument.clone_into(&mut instance.interface),
         "interface" => statement.remark(LeftOut, "not a valid name of an interface", report),
@@ -250,7 +253,8 @@ pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
 
 /// The state at the start has no effect in chinthe.
 fn read_state<'s>(statement: &'s Line, report: &mut Report) -> &'s str {
-    let (state, quoted) = (statement.argument(), statement.quote());
+    let state = statement.argument();
+    let quoted = statement.quote();
     let upper = state.to_ascii_uppercase();
     let is_known = matches!(upper.as_str(), "MASTER" | "BACKUP");
     let (severity, text) = if !is_known {

@@ -27,7 +27,8 @@ pub(super) fn read(block: &Line, vips: &mut [Instance], report: &mut Report) {
         .iter()
         .filter(|statement| statement.keyword() == "virtual_routes");
     for statement in lists.flat_map(Line::children) {
-        let (line, quoted) = (statement.number, statement.quote());
+        let line = statement.number;
+        let quoted = statement.quote();
         match parse(statement).and_then(|route| add(&route, vips)) {
             Ok(None) => {}
             Ok(Some((source, is_same))) => {
@@ -46,7 +47,8 @@ pub(super) fn read(block: &Line, vips: &mut [Instance], report: &mut Report) {
 
 fn parse(statement: &Line) -> Result<Route<'_>, String> {
     let mut words = statement.after(0);
-    let (mut route, mut has_destination) = (Route::default(), false);
+    let mut route = Route::default();
+    let mut has_destination = false;
     let address = |word: Option<&str>| word.and_then(parse_host).ok_or("not a valid address");
     while let Some(word) = words.next() {
         match word {

@@ -270,7 +270,8 @@ pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)
     } else if program == "pkill" && !is_plain {
         replaced.command = vec!["pgrep".to_owned(), "-x".to_owned(), name];
     } else {
-        (replaced.command, replaced.watched) = (Vec::new(), Some(("process", name)));
+        replaced.command = Vec::new();
+        replaced.watched = Some(("process", name));
     }
     // The name of a file with a process id is only a guess for the name of the process.
     Some((

@@ -82,7 +82,9 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
     });
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     for statement in block.children() {
-        let (line, argument, quoted) = (statement.number, statement.argument(), statement.quote());
+        let line = statement.number;
+        let argument = statement.argument();
+        let quoted = statement.quote();
         match statement.keyword() {
             keyword if contains(INHERITED, keyword) => {}
             "lb_algo" | "lvs_sched" => {

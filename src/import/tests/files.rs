@@ -101,7 +101,8 @@ fn of_chinthe(config: &Config) -> Facts {
         .collect();
     for service in &config.services {
         for backend in &service.backends {
-            let (server, check) = (backend.address.to_string(), &backend.check);
+            let server = backend.address.to_string();
+            let check = &backend.check;
             let (host, port) = server.rsplit_once(':').unwrap_or((&server, ""));
             let host = check
                 .address

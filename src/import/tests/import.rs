@@ -1941,10 +1941,8 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         let text = format!(
             "vrrp_script {name} {{\n script \"{command}\"\n}}\n{INSTANCE} track_script {{ {name} }}\n}}\n"
         );
-        let (keepalived, haproxy) = (
-            files(&[("n1.conf", &text)]),
-            files(&[("haproxy.cfg", HAPROXY)]),
-        );
+        let keepalived = files(&[("n1.conf", &text)]);
+        let haproxy = files(&[("haproxy.cfg", HAPROXY)]);
         let imported = chinthe_import::import(
             &keepalived,
             &haproxy,

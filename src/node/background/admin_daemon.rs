@@ -147,11 +147,9 @@ impl Daemon for AdminDaemon {
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        let (launcher, driver, reload_requests) = (
-            Arc::clone(&self.launcher),
-            self.driver.clone(),
-            self.reload_requests.clone(),
-        );
+        let launcher = Arc::clone(&self.launcher);
+        let driver = self.driver.clone();
+        let reload_requests = self.reload_requests.clone();
         tokio::task::spawn_blocking(move || {
             let requester = Requester {
                 by: operator,
@@ -178,10 +176,8 @@ impl Daemon for AdminDaemon {
         let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else {
             return result;
         };
-        let (refreshed, observer) = (
-            self.driver.ask(Notification::Refresh),
-            Arc::clone(&self.observer),
-        );
+        let refreshed = self.driver.ask(Notification::Refresh);
+        let observer = Arc::clone(&self.observer);
         tokio::spawn(async move {
             if let Some(snapshot) = refreshed.await.ok().and_then(|()| observer.snapshot()) {
                 tokio::task::spawn_blocking(move || {

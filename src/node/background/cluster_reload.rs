@@ -279,7 +279,8 @@ fn digests(
     outcomes: BTreeMap<String, Outcome>,
     hint: &str,
 ) -> Result<BTreeMap<String, String>, ErrorReport> {
-    let (mut digests, mut errors) = (BTreeMap::new(), Vec::new());
+    let mut digests = BTreeMap::new();
+    let mut errors = Vec::new();
     for (name, outcome) in outcomes {
         match outcome {
             Ok(digest) => drop(digests.insert(name, digest)),

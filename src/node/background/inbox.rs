@@ -188,7 +188,8 @@ mod tests {
     fn a_repeated_health_result_does_not_wake_the_driver() {
         let (sender, inbox) = inbox().unwrap();
         for (repeated_at, wakes) in [(Some(std::time::Instant::now()), false), (None, true)] {
-            let (backend, outcome) = (chinthe_core::BackendId(1), Ok(std::time::Duration::ZERO));
+            let backend = chinthe_core::BackendId(1);
+            let outcome = Ok(std::time::Duration::ZERO);
             let result = chinthe_health::HealthCheckResult {
                 backend,
                 address: None,

@@ -100,8 +100,8 @@ impl Background {
             .name("background".into())
             .spawn(move || {
                 runtime.block_on(async move {
-                    let (inbox, (request_reload, reload_requests)) =
-                        (&tasks.inbox, tasks.reload_requests);
+                    let inbox = &tasks.inbox;
+                    let (request_reload, reload_requests) = tasks.reload_requests;
                     let reloads = Reloads::new(tasks.launcher, inbox.clone());
                     let cluster_reload = ClusterReload::new(&reloads);
                     let all = async {

@@ -136,7 +136,8 @@ impl Reloads {
         current: Current,
         is_trial: bool,
     ) -> Result<Box<Checked>, ErrorReport> {
-        let ((node, in_use), launcher) = (current?, Arc::clone(&self.launcher));
+        let (node, in_use) = current?;
+        let launcher = Arc::clone(&self.launcher);
         let check = move || {
             let running = Running::new(&node, in_use.iter().map(Listener::port).collect());
             // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies

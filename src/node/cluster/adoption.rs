@@ -79,7 +79,8 @@ impl Router {
             return thread.join().ok();
         }
         if self.opening.is_none() {
-            let (vip, launcher) = (vip.to_owned(), Arc::clone(launcher));
+            let vip = vip.to_owned();
+            let launcher = Arc::clone(launcher);
             match thread::Builder::new()
                 .name("vrrp".into())
                 .spawn(move || launcher.open_vrrp(&vip))
@@ -106,14 +107,16 @@ impl Router {
         {
             tracing::warn!(error, "can't send VRRP advertisements");
         }
-        (self.socket, self.failure) = (None, Some((now, error)));
+        self.socket = None;
+        self.failure = Some((now, error));
     }
 
     fn resign(&mut self, now: Time) {
         self.read();
         // A difference still counts: keepalived may send nothing more while it receives
         // advertisements that it refuses.
-        (self.received, self.advertise_at) = (self.received.filter(Result::is_err), None);
+        self.received = self.received.filter(Result::is_err);
+        self.advertise_at = None;
         self.send(RESIGNED, now);
     }
 
@@ -355,11 +358,13 @@ impl Adoption {
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
             Step::Testing { number: TESTS } if is_answered => {
-                (*step, *ends_at) = (Step::Acquiring, now + STEP_TIME);
+                *step = Step::Acquiring;
+                *ends_at = now + STEP_TIME;
             }
             Step::Testing { number } if is_answered => {
                 self.routers_of(vips).for_each(|router| router.resign(now));
-                (*step, *ends_at) = (Step::Testing { number: number + 1 }, now + ANSWER_TIME);
+                *step = Step::Testing { number: number + 1 };
+                *ends_at = now + ANSWER_TIME;
             }
             Step::Acquiring if held == vips.len() => {
                 return Some(Ok(format!("chinthe holds `{name}`; {next}")));

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn the_connections_of_many_backends_fit_into_gossip_and_change_once_a_second() {
-        let (mut counters, mut own) = (Counters::default(), OwnConnections::default());
+        let mut counters = Counters::default();
+        let mut own = OwnConnections::default();
         for id in 0..300 {
             counters
                 .backends

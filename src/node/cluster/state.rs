@@ -91,7 +91,8 @@ impl ClusterState {
         let Node { config, digest, .. } = node;
         let directory = Arc::clone(&self.directory);
         self.scrape_targets.update(&directory, clocks.now);
-        let (mut changes, mut others) = (Changes::default(), MemberValues::default());
+        let mut changes = Changes::default();
+        let mut others = MemberValues::default();
         for (name, entry) in &directory.members {
             let member = member_id(name);
             // A member that has left may have published overrides that no other node had received
@@ -150,7 +151,8 @@ impl ClusterState {
         };
         let mut services = Vec::from_iter(&node.config.services);
         services.sort_by_key(|service| service.id);
-        let (mut inputs, mut start) = (Vec::new(), 0);
+        let mut inputs = Vec::new();
+        let mut start = 0;
         for service in services {
             let range = start..start + service.backends.len();
             start = range.end;
@@ -304,15 +306,14 @@ mod tests {
     #[test]
     fn this_node_stays_a_scrape_target_while_other_nodes_can_reach_it() {
         let (mut config, identity, _) = example::node();
-        (config.admin.listen, config.admin.node_port) = ("192.0.2.1:7781".parse().ok(), None);
-        let (mut state, mut node) = (
-            ClusterState::default(),
-            Node {
-                config: config.into(),
-                identity,
-                digest: DIGEST.into(),
-            },
-        );
+        config.admin.listen = "192.0.2.1:7781".parse().ok();
+        config.admin.node_port = None;
+        let mut state = ClusterState::default();
+        let mut node = Node {
+            config: config.into(),
+            identity,
+            digest: DIGEST.into(),
+        };
         let now = Time::ZERO + std::time::Duration::from_secs(25 * 3600);
         state.update(Directory::default(), &node, Clocks { now, ..CLOCKS });
         assert_eq!(
@@ -337,7 +338,8 @@ mod tests {
             .into_iter()
             .find(|(key, _)| key == "h")
             .expect("a view");
-        let (up, service) = ("U".repeat(letters.len()), node.config.services[0].id);
+        let up = "U".repeat(letters.len());
+        let service = node.config.services[0].id;
         let view = |verdict| {
             let verdicts = vec![verdict; letters.len()];
             Input::HealthViews {

@@ -109,7 +109,9 @@ impl Health {
         failure: Option<NotifyFailure>,
         report: &mut Reporter,
     ) {
-        let (vip, state, transition) = (&change.vip.name, change.state(), &change.transition);
+        let vip = &change.vip.name;
+        let state = change.state();
+        let transition = &change.transition;
         if let Some(NotifyFailure { reason, .. }) = &failure {
             Event::NotifyFailed { vip, state, reason }.emit();
         }
@@ -142,7 +144,8 @@ pub(super) fn read_health_check(
     if !backend.has_endpoint(address) {
         return None;
     }
-    let (service, backend) = (service.name(), backend.name());
+    let service = service.name();
+    let backend = backend.name();
     let outcome = result.outcome.as_ref().map_err(HealthCheckFailure::label);
     report.metrics.backend(id)?.count_check(outcome.copied());
     if let Err(reason) = &result.outcome {
@@ -216,7 +219,9 @@ pub(super) fn read_lookup(
     } = result;
     let (service, backend) = core.backend(id)?;
     if has_changed {
-        let (service, backend, name) = (service.name(), backend.name(), &name);
+        let service = service.name();
+        let backend = backend.name();
+        let name = &name;
         if let Some(reason) = &failure {
             Event::BackendLookupFailed {
                 service,
@@ -291,7 +296,8 @@ pub(super) fn report_check(
     let Some(check) = config.checks.iter().find(|check| check.id == id) else {
         return;
     };
-    let (check, from) = (&check.name, from.as_str());
+    let check = &check.name;
+    let from = from.as_str();
     match outcome {
         Ok(()) => Event::CheckUp { check, from }.emit(),
         Err(failure) => Event::CheckDown {

@@ -283,7 +283,8 @@ impl Driver {
             if reports.is_empty() {
                 return;
             }
-            let (mut inputs, mut announcements) = (Vec::new(), Vec::new());
+            let mut inputs = Vec::new();
+            let mut announcements = Vec::new();
             for report in reports {
                 match report {
                     Report::DroppingChains(ref chains) => {
@@ -492,7 +493,8 @@ impl Driver {
     }
 
     fn handle_health(&mut self, result: HealthReport) {
-        let (core, report) = (&self.core, &mut self.report);
+        let core = &self.core;
+        let report = &mut self.report;
         let input = match result {
             HealthReport::Backend(result) => health::read_health_check(&result, core, report),
             HealthReport::Agent(agent) => {
@@ -500,10 +502,8 @@ impl Driver {
                 health::read_agent(agent, core, report)
             }
             HealthReport::Lookup(result) => {
-                let (has_changed, input) = (
-                    result.has_changed,
-                    health::read_lookup(result, core, report),
-                );
+                let has_changed = result.has_changed;
+                let input = health::read_lookup(result, core, report);
                 self.handle_all(Vec::from_iter(input));
                 if has_changed {
                     self.report.incidents.retain(&self.core);
@@ -548,10 +548,8 @@ impl Driver {
 
     /// Returns all overrides of the same target that are then in force.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
-        let (target, now) = (
-            overrides::check(&self.core, &self.node, request)?,
-            clock::now(),
-        );
+        let target = overrides::check(&self.core, &self.node, request)?;
+        let now = clock::now();
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
             self.core.record(
@@ -572,7 +570,8 @@ impl Driver {
             let lasting = &request
                 .duration
                 .map_or_else(|| "until changed".into(), duration_text);
-            let (of, says) = (&target_text(&target), &setting.to_string());
+            let of = &target_text(&target);
+            let says = &setting.to_string();
             Event::OperatorSaid {
                 of,
                 says,
@@ -883,7 +882,8 @@ impl Driver {
         report.incidents.retain(core);
         self.health.reload(&node.config, core);
 
-        let (mut removed, addresses) = (vip_addresses(&before), vip_addresses(&node.config));
+        let mut removed = vip_addresses(&before);
+        let addresses = vip_addresses(&node.config);
         removed.retain(|address| !addresses.contains(address));
         if !removed.is_empty() {
             services.abandon_connections(&removed);
@@ -999,7 +999,8 @@ impl Driver {
             reload_again,
             ..
         } = *attempt;
-        let (is_trial, now) = (matches!(attempt.reason, Reason::Trial(_)), clock::now());
+        let is_trial = matches!(attempt.reason, Reason::Trial(_));
+        let now = clock::now();
         let request = match &attempt.reason {
             Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
             Reason::Trial(_) => None,

@@ -81,7 +81,8 @@ impl Network {
         report: &mut Reporter,
     ) -> (Vec<Input>, bool) {
         let recipients = self.peers.count();
-        let (mut inputs, mut is_proven) = (Vec::new(), false);
+        let mut inputs = Vec::new();
+        let mut is_proven = false;
         for _ in 0..READ_LIMIT {
             match self.peers.receive(clock::now()) {
                 None => break,
@@ -345,7 +346,8 @@ impl Network {
             to: &address.to_string(),
         }
         .emit();
-        (self.check_address_at, self.has_other_peers) = (None, true);
+        self.check_address_at = None;
+        self.has_other_peers = true;
         self.gossip
             .set_address(SocketAddr::new(address, peers::PORT));
         Some(address)
@@ -354,7 +356,8 @@ impl Network {
 
 /// Calls `read` with the clocks of all members at this moment.
 fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
-    let (wall, now) = (wall_clock(), clock::now());
+    let wall = wall_clock();
+    let now = clock::now();
     let ahead: BTreeMap<_, _> = core
         .members()
         .iter()

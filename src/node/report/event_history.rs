@@ -15,7 +15,8 @@ impl EventHistory {
     /// Also returns the task that stores the events: the inherited ones, then `own`. It begins
     /// after [`inherit`](Self::inherit).
     pub(crate) fn new(mut own: log::Events) -> (Self, impl Future<Output = ()>) {
-        let (log, (inherited, lines)) = (EventLog::default(), oneshot::channel());
+        let log = EventLog::default();
+        let (inherited, lines) = oneshot::channel();
         let history = Self {
             log: log.clone(),
             inherited: Some(inherited),

@@ -144,7 +144,8 @@ impl FailoverReport {
     /// Continues after an old daemon, which has reported this holder.
     pub(crate) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
         if let Some(vip) = self.vips.get_mut(&vip) {
-            (vip.state_since, vip.holder) = (state_since, holder);
+            vip.state_since = state_since;
+            vip.holder = holder;
         }
     }
 
@@ -175,7 +176,8 @@ impl FailoverReport {
                 at: now,
             });
         } else if transition.from == VipState::Active {
-            (vip.acquired, vip.awaited_client) = (None, None);
+            vip.acquired = None;
+            vip.awaited_client = None;
             if let Some(tracing) = &self.tracing {
                 // The release belongs to the trace of the next takeover, whose term is one higher.
                 let term = transition.term.saturating_add(1);
@@ -214,7 +216,8 @@ impl FailoverReport {
         let Some(phases) = transition.phases else {
             return;
         };
-        let (term, announce) = (transition.term, now.since(at));
+        let term = transition.term;
+        let announce = now.since(at);
         let trace = FailoverTrace::of(&self.cluster, &timeline.name, term);
         let total = phases.detect + phases.elect + phases.assign + announce;
         metrics.failover_phase(&timeline.name, "announce", announce, trace);
@@ -264,7 +267,8 @@ impl FailoverReport {
             };
             has_moved = true;
             let name = |id| member_name(core, &self.node, id);
-            let (from, to) = (moved.old_holder.map(name), name(holder));
+            let from = moved.old_holder.map(name);
+            let to = name(holder);
             let (vip, term, from) = (vip.name(), vip.term(), from.as_deref());
             let trace_id = &FailoverTrace::of(&self.cluster, vip, term)
                 .trace
@@ -424,7 +428,8 @@ mod tests {
 
     #[test]
     fn a_vip_moves_when_another_holder_is_seen_and_not_while_it_is_vacant() {
-        let (ha1, ha2) = (Some(MemberId(1)), Some(MemberId(2)));
+        let ha1 = Some(MemberId(1));
+        let ha2 = Some(MemberId(2));
         let mut vip = Timeline::new("vi_1");
         assert_eq!(
             vip.update_holder(ha1, at(1)),

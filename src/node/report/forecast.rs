@@ -157,12 +157,16 @@ impl ForecastInput {
             .flat_map(|service| &mut service.backends)
         {
             let check = &mut backend.check;
-            (check.interval, check.interval_down, check.timeout) = (INTERVAL, INTERVAL, INTERVAL);
+            check.interval = INTERVAL;
+            check.interval_down = INTERVAL;
+            check.timeout = INTERVAL;
             check.interval_fast = INTERVAL;
-            (check.rise, check.fall) = (1, 1);
+            check.rise = 1;
+            check.fall = 1;
         }
         for check in &mut self.config.checks {
-            (check.rise, check.fall) = (1, 1);
+            check.rise = 1;
+            check.fall = 1;
         }
         Ok(())
     }
@@ -188,7 +192,8 @@ impl ForecastInput {
     }
 
     fn node(&self, name: &str, address: IpAddr, is_running: bool) -> Node {
-        let (id, is_own) = (member_id(name), name == self.identity.name);
+        let id = member_id(name);
+        let is_own = name == self.identity.name;
         let obstacles = self.config.vips.iter().filter_map(|vip| {
             let vip = vip.id;
             let cause = if is_own {
@@ -227,7 +232,8 @@ impl ForecastInput {
                 .filter(|result| is_running && result.verdict == Verdict::Down)
                 .unwrap_or(assumed(check, true))
         });
-        let (obstacles, checks) = (obstacles.collect(), checks.collect());
+        let obstacles = obstacles.collect();
+        let checks = checks.collect();
         Node {
             address,
             is_running,
@@ -639,7 +645,8 @@ address = "192.168.56.11:80"
             })
             .expect("it advertises at once");
         let message = Message::Advertisement(advertisement);
-        let (from, incarnation) = (member_id("ha2"), Incarnation([2; 16]));
+        let from = member_id("ha2");
+        let incarnation = Incarnation([2; 16]);
         core.handle(
             Input::Received {
                 from,

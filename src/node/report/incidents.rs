@@ -214,7 +214,8 @@ impl Incidents {
                 since: now,
                 last: now,
             });
-            (refused.reject, refused.last) = (reject, now);
+            refused.reject = reject;
+            refused.last = now;
         }
     }
 
@@ -292,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_peer_is_refused_while_its_messages_arrive_with_another_secret() {
-        let (peer, mut incidents) = ("192.0.2.1:7780".parse().unwrap(), Incidents::default());
+        let peer = "192.0.2.1:7780".parse().unwrap();
+        let mut incidents = Incidents::default();
         incidents.record_rejected(peer, Reject::Key, at(1));
         assert_eq!(
             incidents.refused(at(2)).count(),
@@ -326,7 +328,9 @@ mod tests {
 
     #[test]
     fn a_foreign_host_counts_until_it_no_longer_answers() {
-        let (vips, mac, mut incidents) = ([VipId(1), VipId(2)], Mac([2; 6]), Incidents::default());
+        let vips = [VipId(1), VipId(2)];
+        let mac = Mac([2; 6]);
+        let mut incidents = Incidents::default();
         let probed: Vec<_> = (1..=4)
             .map(|second| incidents.next_probe(vips.into_iter(), at(second)))
             .collect();
@@ -358,7 +362,8 @@ mod tests {
 
     #[test]
     fn a_link_layer_address_stays_a_members_for_ten_seconds() {
-        let (mac, mut incidents) = (Mac([2; 6]), Incidents::default());
+        let mac = Mac([2; 6]);
+        let mut incidents = Incidents::default();
         incidents.record_member_macs([mac].into_iter(), at(1));
         let is_known = [10, 11].map(|second| {
             incidents.record_member_macs([].into_iter(), at(second));
@@ -369,7 +374,8 @@ mod tests {
 
     #[test]
     fn a_client_that_was_closed_just_before_a_backend_returned_does_not_prolong_the_problem() {
-        let (service, mut incidents) = (ServiceId(1), Incidents::default());
+        let service = ServiceId(1);
+        let mut incidents = Incidents::default();
         incidents.record_rise(service, at(1));
         let counts = [1, 2].map(|second| {
             incidents.record_turned_away(service, at(second));
@@ -380,10 +386,8 @@ mod tests {
 
     #[test]
     fn a_shortage_counts_for_ten_seconds() {
-        let (incidents, mut traffic) = (
-            Incidents::default(),
-            super::super::traffic::TrafficWatch::default(),
-        );
+        let incidents = Incidents::default();
+        let mut traffic = super::super::traffic::TrafficWatch::default();
         let (config, ..) = crate::setup::example::node();
         let counts = [(0, 1), (2, 2), (2, 11), (2, 12)].map(|(shortages, second)| {
             traffic.update(

@@ -178,7 +178,8 @@ impl Reporter {
             ("garp", addresses.len() - ipv6, failed[0]),
             ("na", ipv6, failed[1]),
         ] {
-            let (name, counters) = (&vip.name, &self.metrics.counters);
+            let name = &vip.name;
+            let counters = &self.metrics.counters;
             counters
                 .vip_announcements
                 .with([name, kind])
@@ -215,7 +216,8 @@ impl Reporter {
         if matches!(reason, seal::Reject::Unproven | seal::Reject::Replayed) {
             return;
         }
-        let (channel, reason) = (channel.as_str(), reason.as_str());
+        let channel = channel.as_str();
+        let reason = reason.as_str();
         if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
             let from = from.map(|from| from.ip().to_string());
             Event::PeerRefused {
@@ -240,7 +242,8 @@ impl Reporter {
             Verdict::Up | Verdict::Unknown => self.incidents.down_since.remove(&id),
         };
         let failure = self.incidents.backend_failure(backend);
-        let (service, backend) = (service.name(), backend.name());
+        let service = service.name();
+        let backend = backend.name();
         self.metrics
             .backend(id)
             .into_iter()
@@ -427,7 +430,8 @@ impl Reporter {
             return;
         }
         if let Some(more) = self.throttle.admit(("connect", reason), clock::now()) {
-            let (service, backend) = (service.name(), backend.name());
+            let service = service.name();
+            let backend = backend.name();
             Event::BackendPassedOver {
                 service,
                 backend,

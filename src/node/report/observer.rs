@@ -83,14 +83,12 @@ impl Observer {
         is_complete: bool,
     ) -> (Status, Vec<ProblemText>) {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let (
-            History {
-                traffic,
-                problems,
-                knows_cluster,
-            },
-            now,
-        ) = (&mut *history, snapshot.now);
+        let History {
+            traffic,
+            problems,
+            knows_cluster,
+        } = &mut *history;
+        let now = snapshot.now;
         traffic.update(&snapshot.node.config, counters, now);
         let mut status = snapshot.status(is_complete, |configured, service| {
             problems::has_fault(snapshot, configured, service, traffic)
@@ -127,8 +125,9 @@ impl Observer {
         publish: impl Fn(Vec<(String, String)>),
     ) {
         let mut snapshots = self.snapshots.clone();
-        let (mut logged, mut connections, mut published) =
-            (BTreeSet::new(), OwnConnections::default(), Vec::new());
+        let mut logged = BTreeSet::new();
+        let mut connections = OwnConnections::default();
+        let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
             if let Some(snapshot) = self.snapshot() {
                 let counters = self.counters();

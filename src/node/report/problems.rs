@@ -48,7 +48,9 @@ pub(crate) fn find(
     counters: &Counters,
     is_starting: bool,
 ) -> Vec<ProblemText> {
-    let (core, config, now) = (&source.core, &*source.node.config, source.now);
+    let core = &source.core;
+    let config = &*source.node.config;
+    let now = source.now;
     let peer_at = |address| source.cluster.expected_nodes.peer(address, config);
     let mut found = source.incidents.problems(peer_at, traffic.shortage_at, now);
     found.extend(missing_nodes(status, &found));
@@ -288,10 +290,8 @@ fn of_backend<'a>(
     configured: &config::Backend,
 ) -> Option<Problem<'a>> {
     let is_served = || service.backends.iter().any(|other| other.usable);
-    let (service, has_command) = (
-        &service.name,
-        matches!(configured.check.kind, HealthCheckKind::Exec(_)),
-    );
+    let service = &service.name;
+    let has_command = matches!(configured.check.kind, HealthCheckKind::Exec(_));
     if backend.admin != AdminState::Ready
         || backend.health != Verdict::Down
         || passes_elsewhere(backend, configured)
@@ -362,7 +362,8 @@ fn of_member<'a>(
     source: &Snapshot,
     other: &'a Member,
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
-    let (member, address) = (other.name(), other.address());
+    let member = other.name();
+    let address = other.address();
     let configured = source
         .node
         .config
@@ -396,14 +397,13 @@ fn of_vip<'a>(
     facts: &'a VipFacts,
     id: VipId,
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
-    let (
-        Snapshot {
-            core, incidents, ..
-        },
-        identity,
-        now,
-    ) = (source, &source.node.identity, source.now);
-    let (vip, interface) = (&shown.name, &shown.interface);
+    let Snapshot {
+        core, incidents, ..
+    } = source;
+    let identity = &source.node.identity;
+    let now = source.now;
+    let vip = &shown.name;
+    let interface = &shown.interface;
     let others = core.members().alive(now).map(|(_, member)| member);
     let others = others.filter(|member| {
         member
@@ -628,7 +628,8 @@ mod tests {
     fn a_backend_that_is_down_has_the_reason_and_the_node_if_others_reach_it() {
         let mut status = pair();
         let backend = &mut status.services[0].backends[0];
-        (backend.health, backend.reason) = (Verdict::Down, Some("refused".into()));
+        backend.health = Verdict::Down;
+        backend.reason = Some("refused".into());
         backend.views = [("ha1".into(), Verdict::Down), ("ha2".into(), Verdict::Up)].into();
         assert_eq!(
             messages(&status),

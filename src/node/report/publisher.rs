@@ -80,7 +80,8 @@ impl StatusPublisher {
 
     pub(crate) fn report_members(&mut self, core: &Core, metrics: &Metrics, now: Time) {
         for (_, member) in core.members().iter() {
-            let (name, state) = (member.name(), member.state(now));
+            let name = member.name();
+            let state = member.state(now);
             if self.members.get(name) == Some(&state) {
                 continue;
             }

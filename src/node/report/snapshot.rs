@@ -120,16 +120,14 @@ impl Snapshot {
     }
 
     fn status_of_node(&self, overrides: &OverrideList) -> Status {
-        let (
-            Self {
-                core,
-                node: Node {
-                    config, identity, ..
-                },
-                ..
+        let Self {
+            core,
+            node: Node {
+                config, identity, ..
             },
-            now,
-        ) = (self, self.now);
+            ..
+        } = self;
+        let now = self.now;
         let cluster = &config.cluster;
         let edits = &self.cluster.expected_nodes.edits;
         let removed = core
@@ -230,19 +228,17 @@ impl Snapshot {
     }
 
     fn explainer(&self) -> Explainer<'_> {
-        let (
-            Self {
-                core,
-                node:
-                    Node {
-                        config,
-                        identity,
-                        digest,
-                    },
-                ..
-            },
-            now,
-        ) = (self, self.now);
+        let Self {
+            core,
+            node:
+                Node {
+                    config,
+                    identity,
+                    digest,
+                },
+            ..
+        } = self;
+        let now = self.now;
         Explainer {
             core,
             config,
@@ -264,7 +260,9 @@ impl Snapshot {
     }
 
     fn members(&self) -> Vec<status::Member> {
-        let (core, identity, now) = (&self.core, &self.node.identity, self.now);
+        let core = &self.core;
+        let identity = &self.node.identity;
+        let now = self.now;
         let mut members = vec![status::Member {
             name: identity.name.clone(),
             address: identity.address.to_string(),
@@ -319,7 +317,9 @@ impl Snapshot {
     }
 
     fn vip(&self, vip: &config::Vip, election: &VipInstance, facts: &VipFacts) -> status::Vip {
-        let (core, identity, now) = (&self.core, &self.node.identity, self.now);
+        let core = &self.core;
+        let identity = &self.node.identity;
+        let now = self.now;
         let address = |address: &config::VipAddress| match address.prefix {
             Some(prefix) => format!("{}/{prefix}", address.ip),
             None => address.ip.to_string(),
@@ -389,7 +389,9 @@ impl Snapshot {
 
     /// The VIPs of a group have one result together.
     fn path_checks(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
-        let (core, identity, now) = (&self.core, &self.node.identity, self.now);
+        let core = &self.core;
+        let identity = &self.node.identity;
+        let now = self.now;
         let leader = vip_id(vip.elected_as());
         let others = core.members().alive_or_suspect(now);
         let others =
@@ -567,7 +569,8 @@ pub(super) fn add_traffic(status: &mut Status, counters: &Counters) {
         accept_pauses: counters.accept_pauses,
     };
     // Traffic of which nothing has been counted yet is shown as zero.
-    let (no_service, no_backend) = (ServiceCounters::default(), BackendCounters::default());
+    let no_service = ServiceCounters::default();
+    let no_backend = BackendCounters::default();
     for service in &mut status.services {
         let counted = counters.services.get(&service_id(&service.name));
         service.connections_total = counted.map(|counted| counted.connections);

@@ -53,7 +53,8 @@ impl Systemd {
         {
             // Fails while the thread waits for systemd.
             let _ = ticks.try_send(is_stopping);
-            (self.tick_at, self.was_stopping) = (now + TICK, is_stopping);
+            self.tick_at = now + TICK;
+            self.was_stopping = is_stopping;
         }
     }
 }
@@ -65,7 +66,9 @@ fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Status>) {
         .and_then(|text| text.parse().ok())
         .map(Duration::from_micros);
     let silence = watchdog.map_or(LONGEST_SILENCE, |limit| LONGEST_SILENCE.min(limit / 4));
-    let (mut sent_line, mut sent_at, mut has_failed) = (String::new(), Instant::now(), false);
+    let mut sent_line = String::new();
+    let mut sent_at = Instant::now();
+    let mut has_failed = false;
     for is_stopping in ticks {
         let status = summaries.borrow();
         let (line, fields): (String, &[NotifyState<'_>]) = if is_stopping {
@@ -95,6 +98,7 @@ fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Status>) {
         {
             tracing::warn!(%error, "can't report to systemd");
         }
-        (sent_line, sent_at) = (line, Instant::now());
+        sent_line = line;
+        sent_at = Instant::now();
     }
 }

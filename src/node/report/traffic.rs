@@ -76,16 +76,12 @@ impl FailingBackends {
             .iter()
             .filter(|(_, counted)| counted.endings.iter().any(|count| *count > 0))
         {
-            let (failed, ended) = (
-                backend_traffic(counted).failed(),
-                counted.endings.iter().sum::<u64>(),
-            );
+            let failed = backend_traffic(counted).failed();
+            let ended = counted.endings.iter().sum::<u64>();
             let (failed_before, ended_before) = before.counted.get(id).copied().unwrap_or_default();
             self.counted.insert(*id, (failed, ended));
-            let (failed, ended) = (
-                failed.saturating_sub(failed_before),
-                ended.saturating_sub(ended_before),
-            );
+            let failed = failed.saturating_sub(failed_before);
+            let ended = ended.saturating_sub(ended_before);
             if failed > 1 && 10 * failed > ended {
                 self.failing.insert(*id);
             }
@@ -106,11 +102,9 @@ mod tests {
 
     #[test]
     fn a_backend_fails_while_more_than_a_tenth_of_its_recent_connections_do() {
-        let (id, mut counters, mut backends) = (
-            BackendId(1),
-            Counters::default(),
-            FailingBackends::default(),
-        );
+        let id = BackendId(1);
+        let mut counters = Counters::default();
+        let mut backends = FailingBackends::default();
         let mut now = Time::ZERO;
         for (ending, count, normal, expected) in [
             (Ending::ReplyTimeout, 1, 0, false),

@@ -37,8 +37,8 @@ impl BgpWatch {
         let before = self.has_session;
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
             let (has_session, duration) = search.join().unwrap_or_default();
-            (self.has_session, self.due_at) =
-                (has_session, self.due_at.max(now + duration * PAUSE_FACTOR));
+            self.has_session = has_session;
+            self.due_at = self.due_at.max(now + duration * PAUSE_FACTOR);
         } else if self.search.is_none() && now >= self.due_at {
             self.due_at = now + INTERVAL;
             if config

@@ -235,7 +235,8 @@ impl Forwarding {
                 // Fails if the forwarder is dead.
                 let _ = forwarder.send(&Order::Stop);
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
-                (self.sent, self.state) = (None, Self::initial_state());
+                self.sent = None;
+                self.state = Self::initial_state();
             }
             return;
         }
@@ -316,7 +317,8 @@ impl Forwarding {
 
     fn lose(&mut self, error: &str) {
         Event::ForwarderLost { error }.emit();
-        (self.forwarder, self.sent) = (None, None);
+        self.forwarder = None;
+        self.sent = None;
     }
 
     /// Stores a new state.
@@ -646,10 +648,8 @@ mod tests {
 
     #[test]
     fn a_former_address_of_a_backend_is_forgotten_after_its_last_connection_which_stays_counted() {
-        let (frontend, backend) = (
-            "192.0.2.69:80".parse().unwrap(),
-            "198.51.100.1:80".parse().unwrap(),
-        );
+        let frontend = "192.0.2.69:80".parse().unwrap();
+        let backend = "198.51.100.1:80".parse().unwrap();
         let owner = (ServiceId(1), BackendId(1));
         let mut forwarding = Forwarding::new(1);
         forwarding.owners.insert((frontend, backend), owner);

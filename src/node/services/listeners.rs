@@ -108,7 +108,8 @@ impl ProxyListeners {
                 &self.configured - &self.open,
                 self.open.iter().map(Listener::port).collect(),
             );
-            let (settings, launcher) = (config.proxy.clone(), Arc::clone(launcher));
+            let settings = config.proxy.clone();
+            let launcher = Arc::clone(launcher);
             let open = move || listeners::open_free(missing, &own, &settings, &launcher);
             self.thread = thread::Builder::new()
                 .name("listeners".into())

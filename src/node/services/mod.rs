@@ -142,13 +142,15 @@ impl Services {
     }
 
     pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {
-        let (started_at, pools) = (clock::now(), self.pools(core, node));
+        let started_at = clock::now();
+        let pools = self.pools(core, node);
         self.old_daemons.set_pools(&pools);
         self.proxy.set_pools(pools);
         self.forwarding
             .set_services(core, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
-        (self.has_outdated_pools, self.may_update_pools_at) = (false, started_at + pause);
+        self.has_outdated_pools = false;
+        self.may_update_pools_at = started_at + pause;
     }
 
     /// When the pools have to be updated, if they are outdated.

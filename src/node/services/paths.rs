@@ -54,11 +54,12 @@ impl Paths {
         let is_due = self.bgp.has_changed(config, now) || now >= self.host_due;
         let mut inputs = Vec::new();
         if is_due {
-            (self.full_table, self.host_due) = (full_table(), now + HOST_INTERVAL);
+            self.full_table = full_table();
+            self.host_due = now + HOST_INTERVAL;
             let checked = config.services.iter().filter(|service| service.path_check);
             self.ports = checked.flat_map(ports).collect();
-            let (is_table_full, has_bgp_session) =
-                (self.full_table.is_some(), self.bgp.has_session());
+            let is_table_full = self.full_table.is_some();
+            let has_bgp_session = self.bgp.has_session();
             inputs.push(Input::Host(Host {
                 is_table_full,
                 has_bgp_session,
@@ -96,7 +97,8 @@ impl Paths {
             .outcomes()
             .any(|(_, outcome)| matches!(outcome, Outcome::Fails(_)));
         if !has_own_failure && !core.is_unreachable() {
-            (self.dropping_chains, self.chains_due) = (Vec::new(), now);
+            self.dropping_chains = Vec::new();
+            self.chains_due = now;
             return false;
         }
         let is_due = now >= self.chains_due;
@@ -244,7 +246,8 @@ fn fault<'a>(path: &Path, outcome: Outcome, core: &'a Core) -> Option<PathFault<
         Outcome::NoBackend => "its backends accept no connections",
         Outcome::Fails(reason) => reason,
     };
-    let (service, address) = (core.service(path.service)?.name(), path.address);
+    let service = core.service(path.service)?.name();
+    let address = path.address;
     let name = |member| core.members().get(member).map(Member::name);
     Some(match path.way {
         Way::Ring {
@@ -308,7 +311,8 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             .filter_map(path_check_settings)
             .collect::<Vec<_>>()
     });
-    let (mut sources, mut default_routes) = (BTreeMap::new(), BTreeSet::new());
+    let mut sources = BTreeMap::new();
+    let mut default_routes = BTreeSet::new();
     for vip in config.vips.iter().filter(has_ring) {
         let addresses: Vec<IpAddr> = vip.addresses.iter().map(|address| address.ip).collect();
         let checked = services

@@ -94,9 +94,12 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
 }
 
 fn pool_of(backends: &[(&Backend, &config::Backend)], balance: Balance) -> Pool {
-    let (mut targets, mut fallback, mut has_unchecked) = (Vec::new(), Vec::new(), false);
+    let mut targets = Vec::new();
+    let mut fallback = Vec::new();
+    let mut has_unchecked = false;
     for (backend, configured) in backends {
-        let (id, weight) = (backend.id(), backend.weight().unwrap_or(configured.weight));
+        let id = backend.id();
+        let weight = backend.weight().unwrap_or(configured.weight);
         if weight > 0 {
             has_unchecked |= backend.is_unchecked();
             let target = |address| Target {
@@ -146,7 +149,8 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     let keeps_places =
         matches!(balance, Balance::First | Balance::Source) && backend.admin() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
-    let (mut checked, endpoints) = (backend.targets(), backend.endpoints().iter());
+    let mut checked = backend.targets();
+    let endpoints = backend.endpoints().iter();
     if balance == Balance::First {
         checked.extend(
             backend
@@ -234,10 +238,8 @@ mod tests {
         .concat();
         let (config, _, mut core) = example::started(&text);
         let mut check = |host: u8, success| {
-            let (backend, address) = (
-                core.services()[0].backends()[usize::from(host) - 1].id(),
-                Some(address(host)),
-            );
+            let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+            let address = Some(address(host));
             core.handle(
                 Input::HealthChecked {
                     backend,
@@ -408,7 +410,8 @@ mod tests {
                  balance = '{balance}'\nbackend = [{{ name = 'one', address = '192.0.2.1:80' }}, \
                  {{ name = 'two', address = 'two.example:80' }}, {{ name = 'three', address = '192.0.2.3:80' }}]"
             ));
-            let (backend, address) = (core.services()[0].backends()[2].id(), Some(address(3)));
+            let backend = core.services()[0].backends()[2].id();
+            let address = Some(address(3));
             core.handle(
                 Input::HealthChecked {
                     backend,
@@ -437,7 +440,8 @@ mod tests {
              check = { type = 'none' }\n\
              backend = [{ name = 'one', address = '192.0.2.1:80' }, { name = 'two', address = '192.0.2.2:80' }]",
         );
-        let (backend, address) = (core.services()[0].backends()[1].id(), Some(address(2)));
+        let backend = core.services()[0].backends()[1].id();
+        let address = Some(address(2));
         core.handle(
             Input::HealthChecked {
                 backend,
@@ -477,10 +481,8 @@ mod tests {
             address: address(host),
             share: 1,
         };
-        let (name, addresses) = (
-            "many.example:80".into(),
-            vec![resolved(2), resolved(3), resolved(4)],
-        );
+        let name = "many.example:80".into();
+        let addresses = vec![resolved(2), resolved(3), resolved(4)];
         core.handle(
             Input::Resolved {
                 backend: many,
@@ -532,7 +534,8 @@ mod tests {
             );
         }
         while core.poll_output().is_some() {}
-        let (mut now, mut shares) = (Time::ZERO, vec![weights(&core, &config)]);
+        let mut now = Time::ZERO;
+        let mut shares = vec![weights(&core, &config)];
         while now < Time::ZERO + Duration::from_secs(9) {
             now = core.next_deadline(now);
             core.decide(now);

@@ -57,7 +57,8 @@ impl Listener {
         launcher: &Launcher,
         accepts: bool,
     ) -> Result<Vec<Socket>, Failure> {
-        let (address, congestion_control) = (self.address, settings.congestion_control.as_deref());
+        let address = self.address;
+        let congestion_control = settings.congestion_control.as_deref();
         let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
         let sockets = (0..count_workers(settings)).map(|_| match self.transport {
             Transport::Tcp if accepts => {
@@ -95,7 +96,8 @@ impl Listener {
 
 pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
     config.services.iter().flat_map(|service| {
-        let (id, transport) = (service.id, service.transport);
+        let id = service.id;
+        let transport = service.transport;
         service.listeners.iter().map(move |&address| Listener {
             service: id,
             transport,
@@ -116,7 +118,8 @@ pub(crate) fn open_free(
         .into_iter()
         .map(|listener| (listener, listener.check_is_free(own)))
         .collect();
-    let (mut opened, mut failures) = (Opened::new(), Failures::new());
+    let mut opened = Opened::new();
+    let mut failures = Failures::new();
     for (listener, is_free) in checked {
         match is_free.and_then(|()| listener.open(settings, launcher, true)) {
             Ok(sockets) => drop(opened.insert(listener, sockets)),

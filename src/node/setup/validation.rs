@@ -59,7 +59,8 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn new(node: &Node, ports: Ports) -> Self {
-        let (config, node) = (&node.config, &node.identity.name);
+        let config = &node.config;
+        let node = &node.identity.name;
         Self {
             interfaces: config
                 .vips
@@ -94,7 +95,8 @@ pub(crate) fn validate(
     before: Before<'_>,
 ) -> Result<Valid, RunError> {
     let (mut config, lints) = files.load().map_err(RunError::Config)?;
-    let (digest, identity) = (config::digest(&config), find_node(&config)?);
+    let digest = config::digest(&config);
+    let identity = find_node(&config)?;
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
     let token = config

@@ -95,7 +95,8 @@ fn run_daemon(
         .map_err(|error| upgrade::failure(&error))?
         .unwrap_or_default();
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
-    let (config, files) = (&valid.node.config, valid.files);
+    let config = &valid.node.config;
+    let files = valid.files;
     let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
     let log = user.run(|| log::start(options.log));
     let (log, events) = log.map_err(|error| privileges_error(&error))??;
@@ -133,10 +134,8 @@ fn run_daemon(
         });
     let thread = thread.map_err(|error| thread_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
-    let (name, tracing) = (
-        prepared.node.identity.name.clone(),
-        prepared.tracing.clone(),
-    );
+    let name = prepared.node.identity.name.clone();
+    let tracing = prepared.tracing.clone();
     if let Some(tracing) = &tracing {
         log.export_spans(tracing);
     }
@@ -146,7 +145,8 @@ fn run_daemon(
             identity,
             digest,
         } = &prepared.node;
-        let (cluster, address) = (&config.cluster.name, &identity.address.to_string());
+        let cluster = &config.cluster.name;
+        let address = &identity.address.to_string();
         Event::NodeStarted {
             node: &name,
             version: telemetry::VERSION,
@@ -255,12 +255,10 @@ fn assemble(
         gossip,
         tracing,
     } = prepared;
-    let (
-        Node {
-            config, identity, ..
-        },
-        (admin, admin_listeners),
-    ) = (&node, admin);
+    let Node {
+        config, identity, ..
+    } = &node;
+    let (admin, admin_listeners) = admin;
     let (inbox_sender, inbox) = inbox()?;
 
     let sender = inbox_sender.clone();
@@ -296,10 +294,8 @@ fn assemble(
     let health = Health::new(HealthChecks::start(report)?, config);
 
     let (history, store_events) = EventHistory::new(events);
-    let (metrics, summaries) = (
-        Metrics::new(config, &config::hex(&digest)),
-        watch::Sender::default(),
-    );
+    let metrics = Metrics::new(config, &config::hex(&digest));
+    let summaries = watch::Sender::default();
     let report = Reporter::start(
         &node,
         metrics,

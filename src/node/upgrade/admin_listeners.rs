@@ -34,7 +34,8 @@ impl AdminListeners {
         has_crashed: bool,
     ) -> Result<(Self, admin::Listeners), Failure> {
         let config = &node.config;
-        let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
+        let mut listeners = admin::Listeners::default();
+        let mut copies = Sockets::default();
         let refuse_or_warn = |failure: Failure| {
             if !has_crashed {
                 return Err(failure);

@@ -25,7 +25,8 @@ pub(crate) struct Inherited {
 
 impl Inherited {
     pub(crate) fn receive(link: &mut Link) -> io::Result<Self> {
-        let (mut sockets, deadline) = (Sockets::default(), clock::now() + PREPARE_TIMEOUT);
+        let mut sockets = Sockets::default();
+        let deadline = clock::now() + PREPARE_TIMEOUT;
         loop {
             match link.receive(deadline)? {
                 (Message::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),

@@ -144,9 +144,11 @@ impl Replaced {
         proxy: &Proxy,
         background: impl Sized,
     ) -> io::Result<()> {
-        let (since, mut needed_at_first) = (clock::now(), Some((background, self.guard.take())));
+        let since = clock::now();
+        let mut needed_at_first = Some((background, self.guard.take()));
         loop {
-            let (counters, now) = (proxy.counters(), clock::now());
+            let counters = proxy.counters();
+            let now = clock::now();
             for service in self
                 .services
                 .extract_if(.., |service| now.since(since) >= service.drain_timeout)

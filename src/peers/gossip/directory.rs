@@ -94,7 +94,9 @@ pub(super) fn is_valid_id(id: &ChitchatId) -> bool {
 
 /// The valid values of a node, and the number of the others.
 pub(super) fn valid_values(state: &NodeState) -> (BTreeMap<String, String>, u64) {
-    let (mut values, mut size, mut invalid) = (BTreeMap::new(), 0, 0);
+    let mut values = BTreeMap::new();
+    let mut size = 0;
+    let mut invalid = 0;
     for (key, value) in state.key_values() {
         let added = key.len() + value.len();
         if is_valid_key(key)

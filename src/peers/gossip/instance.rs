@@ -370,8 +370,8 @@ impl Instance {
     /// Looks for other nodes with this node's name.
     fn check_namesakes(&mut self, namesakes: Vec<Namesake>) -> Result<(), Failure> {
         for namesake in namesakes {
-            let (address, generation) =
-                (namesake.id.gossip_advertise_addr, namesake.id.generation_id);
+            let address = namesake.id.gossip_advertise_addr;
+            let generation = namesake.id.generation_id;
             let outranked = generation > self.generation;
             if address == self.address {
                 // An earlier start of this node. The others use the values of the highest

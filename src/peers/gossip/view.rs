@@ -57,7 +57,9 @@ impl View {
         let own_id = chitchat.self_chitchat_id();
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
         let rank = |id: &ChitchatId| (id.generation_id, live.contains(id));
-        let (mut size, mut invalid, mut namesakes) = (0, 0, Vec::new());
+        let mut size = 0;
+        let mut invalid = 0;
+        let mut namesakes = Vec::new();
         let mut latest: BTreeMap<&str, (&ChitchatId, &NodeState)> = BTreeMap::new();
         for (id, state) in chitchat.node_states() {
             for (key, value) in state.key_values_including_deleted() {
@@ -69,7 +71,8 @@ impl View {
             if !is_valid_id(id) {
                 invalid += 1;
             } else if id.node_id == own_id.node_id {
-                let (heartbeat, live) = (state.heartbeat(), live.contains(id));
+                let heartbeat = state.heartbeat();
+                let live = live.contains(id);
                 namesakes.push(Namesake {
                     id: id.clone(),
                     heartbeat,
@@ -105,7 +108,8 @@ impl View {
         for (id, state) in members {
             let (values, invalid_values) = valid_values(state);
             invalid += invalid_values;
-            let (address, generation) = (id.gossip_advertise_addr, id.generation_id);
+            let address = id.gossip_advertise_addr;
+            let generation = id.generation_id;
             let entry = Entry {
                 address,
                 generation,

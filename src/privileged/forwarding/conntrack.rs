@@ -97,10 +97,8 @@ pub(super) struct Conntrack {
 
 impl Conntrack {
     pub(super) fn open() -> io::Result<Self> {
-        let (requests, events) = (
-            open_socket(Some(NETFILTER), 0)?,
-            open_socket(Some(NETFILTER), EVENT_GROUPS)?,
-        );
+        let requests = open_socket(Some(NETFILTER), 0)?;
+        let events = open_socket(Some(NETFILTER), EVENT_GROUPS)?;
         Ok(Self {
             port: port(&requests)?,
             requests,
@@ -294,10 +292,8 @@ impl ConntrackEntry {
         let entry = body.get(4..)?;
         let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
-        let (status, mark) = (
-            number(entry, CTA_STATUS).unwrap_or(0),
-            number(entry, CTA_MARK).unwrap_or(0),
-        );
+        let status = number(entry, CTA_STATUS).unwrap_or(0);
+        let mark = number(entry, CTA_MARK).unwrap_or(0);
         let state = if mark & ENDED == ENDED {
             EntryState::Ended
         } else if status & IPS_ASSURED != 0 {
@@ -352,10 +348,8 @@ fn tcp_state(entry: &[u8]) -> Option<u8> {
 fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
     let tuple =
         attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
-    let (addresses, ports) = (
-        attributes(tuple, CTA_TUPLE_IP).next()?,
-        attributes(tuple, CTA_TUPLE_PROTO).next()?,
-    );
+    let addresses = attributes(tuple, CTA_TUPLE_IP).next()?;
+    let ports = attributes(tuple, CTA_TUPLE_PROTO).next()?;
     attributes(ports, CTA_PROTO_NUM).find(|number| *number == [Transport::Tcp.number()])?;
     let end = |ipv4, ipv6, port| {
         let ipv4 = attributes(addresses, ipv4)

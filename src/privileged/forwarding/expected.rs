@@ -49,10 +49,8 @@ impl DesiredState {
 
     /// What an entry of a dump needs; `None` if it is right.
     pub(super) fn repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
-        let (frontend, is_opening) = (
-            &self.held_frontend(entry.key.frontend),
-            entry.state == EntryState::Opening,
-        );
+        let frontend = &self.held_frontend(entry.key.frontend);
+        let is_opening = entry.state == EntryState::Opening;
         if entry.forwarded().is_none() {
             // The entry is older than the rules. A connection that works continues.
             return (is_opening && (*frontend)?.usable_backends().next().is_some())
@@ -102,7 +100,9 @@ mod tests {
 
     #[test]
     fn entries_that_contradict_the_configuration_are_repaired() {
-        let (held, elsewhere, client) = (address(69, 53), address(70, 53), address(1, 40_000));
+        let held = address(69, 53);
+        let elsewhere = address(70, 53);
+        let client = address(1, 40_000);
         let [ready, drained, gone] = [11, 12, 13].map(|host| address(host, 53));
         let frontend = |address| Frontend {
             all_backends: [ready, drained].into(),

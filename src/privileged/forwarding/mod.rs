@@ -65,11 +65,9 @@ pub fn main() -> ExitCode {
 
 /// The fuzzing target: handles the bytes as messages of a peer, and as a conntrack entry.
 pub fn fuzz(bytes: &[u8]) {
-    let (peer, now, mut replica) = (
-        IpAddr::from([192, 0, 2, 22]),
-        Instant::now(),
-        Replica::default(),
-    );
+    let peer = IpAddr::from([192, 0, 2, 22]);
+    let now = Instant::now();
+    let mut replica = Replica::default();
     replica.set_peers(&[peer].into(), || 0);
     for message in decode(bytes).unwrap_or_default() {
         replica.handle_message(peer, message, now);

@@ -57,7 +57,8 @@ impl Frontend {
 impl Frontend {
     /// A frontend with one backend.
     pub(super) fn of(address: SocketAddr, backend: SocketAddr) -> Self {
-        let (backends, all_backends) = (vec![backend], [backend].into());
+        let backends = vec![backend];
+        let all_backends = [backend].into();
         Self {
             address,
             backends,

@@ -105,11 +105,13 @@ impl Reconciler {
         if !self.desired.held.is_subset(&desired.held) {
             // The entries are replicas now, but have the timeouts of their last packets. More are
             // on their way.
-            (self.has_closed_connections, self.compare_at) = (true, now + RESYNC_DELAY);
+            self.has_closed_connections = true;
+            self.compare_at = now + RESYNC_DELAY;
         } else if !desired.held_frontends().eq(self.desired.held_frontends()) {
             self.compare_at = now;
         }
-        (self.desired, self.own_addresses) = (desired, own_addresses);
+        self.desired = desired;
+        self.own_addresses = own_addresses;
         has_other_frontends
     }
 
@@ -309,7 +311,8 @@ mod tests {
 
     /// A connection of the client with this host number. All have the same source port.
     fn connection(client: u8) -> Connection {
-        let (frontend, backend) = (address(69, 80), address(11, 80));
+        let frontend = address(69, 80);
+        let backend = address(11, 80);
         Connection {
             client: address(client, 40_000),
             frontend,
@@ -395,7 +398,8 @@ mod tests {
 
     #[test]
     fn a_holder_adds_a_missing_entry_again_only_if_another_program_has_deleted_entries() {
-        let (deleted, missing) = (connection(1), connection(2));
+        let deleted = connection(1);
+        let missing = connection(2);
         for has_deletions in [true, false] {
             let (mut reconciler, now) = started(true, &[deleted, missing]);
             if has_deletions {
@@ -433,7 +437,8 @@ mod tests {
 
     #[test]
     fn a_client_on_this_host_has_no_nat_entry_after_its_vip_has_left() {
-        let (local, remote) = (connection(21), connection(1));
+        let local = connection(21);
+        let remote = connection(1);
         let (mut reconciler, now) = started(true, &[local, remote]);
         reconciler.set_desired(desired(false), own_addresses(), now);
         assert!(
@@ -450,7 +455,9 @@ mod tests {
 
     #[test]
     fn the_newest_connection_of_a_holder_gets_a_contested_source_port() {
-        let (older, newer, ended) = (connection(1), connection(2), connection(3));
+        let older = connection(1);
+        let newer = connection(2);
+        let ended = connection(3);
         let (mut reconciler, now) = started(true, &[older]);
         reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
         assert_eq!(

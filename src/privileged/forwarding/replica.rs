@@ -293,7 +293,8 @@ impl Replica {
     /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted
     /// it yet.
     fn begin(&mut self, known: Known, is_new: bool) {
-        let (connection, key) = (known.connection, known.connection.key());
+        let connection = known.connection;
+        let key = known.connection.key();
         // Other software on this host translates addresses, too.
         if self.has(&connection) || !self.frontends.contains(&key.frontend) {
             return;
@@ -396,7 +397,8 @@ impl Replica {
                     !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
             }
             Change::Open(connection) => {
-                let (key, vip) = (connection.key(), connection.frontend.ip());
+                let key = connection.key();
+                let vip = connection.frontend.ip();
                 let bulk_sync = peer.synced.as_mut().map(|(began, keys)| {
                     keys.insert(key);
                     *began
@@ -797,7 +799,8 @@ mod tests {
     #[test]
     fn each_node_has_the_entries_of_all_open_connections() {
         let mut cluster = Cluster::new(&[21, 22, 23]);
-        let (one, two) = (connection(1, 11), connection(2, 12));
+        let one = connection(1, 11);
+        let two = connection(2, 12);
         cluster.event(21, open(one));
         cluster.event(21, open(two));
         for other in [22, 23] {
@@ -856,7 +859,8 @@ mod tests {
             },
         );
         cluster.settle();
-        let (add, remove) = (KernelChange::Add, KernelChange::Remove(all[0].key()));
+        let add = KernelChange::Add;
+        let remove = KernelChange::Remove(all[0].key());
         assert_eq!(
             cluster.node(22).take_kernel_changes(2),
             [remove, add(new), add(all[1])]
@@ -870,7 +874,8 @@ mod tests {
 
     #[test]
     fn deleted_entries_return_before_a_takeover_renews_any() {
-        let (mut cluster, one) = (Cluster::new(&[21, 22]), connection(1, 11));
+        let mut cluster = Cluster::new(&[21, 22]);
+        let one = connection(1, 11);
         cluster.event(21, open(one));
         cluster.kernel_changes(22);
         cluster.hold(22, &[VIP]);
@@ -915,7 +920,8 @@ mod tests {
     #[test]
     fn connections_that_the_holder_has_closed_meanwhile_are_removed_by_its_bulk_sync() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (one, two) = (connection(1, 11), connection(2, 12));
+        let one = connection(1, 11);
+        let two = connection(2, 12);
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         // The holder's forwarder starts again. Its kernel has another connection now.
@@ -944,16 +950,14 @@ mod tests {
         cluster.settle();
         cluster.start(21);
         cluster.hold(21, &[VIP]);
-        let (dump, now) = (
-            [
-                Entry {
-                    state: EntryState::Ended,
-                    ..open(ended)
-                },
-                open(ends_later),
-            ],
-            cluster.now,
-        );
+        let dump = [
+            Entry {
+                state: EntryState::Ended,
+                ..open(ended)
+            },
+            open(ends_later),
+        ];
+        let now = cluster.now;
         cluster.node(21).handle_dump(&dump, now);
         cluster.event(
             21,
@@ -990,13 +994,11 @@ mod tests {
     #[test]
     fn connections_that_other_software_translates_are_ignored_also_after_a_reload() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (own, other) = (
-            connection(1, 11),
-            Connection {
-                frontend: address(69, 81),
-                ..connection(2, 11)
-            },
-        );
+        let own = connection(1, 11);
+        let other = Connection {
+            frontend: address(69, 81),
+            ..connection(2, 11)
+        };
         cluster.event(21, open(own));
         cluster.event(21, open(other));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
@@ -1046,7 +1048,8 @@ mod tests {
     #[test]
     fn a_holder_sends_a_young_connection_only_when_it_releases_the_vip() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (short, young) = (connection(1, 11), connection(2, 12));
+        let short = connection(1, 11);
+        let young = connection(2, 12);
         cluster.event(21, open(short));
         cluster.event(21, open(young));
         cluster.exchange(2);
@@ -1124,7 +1127,8 @@ mod tests {
     #[test]
     fn a_second_holder_does_not_replace_a_new_connection_of_the_same_client_port() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (earlier, live) = (connection(1, 11), connection(1, 12));
+        let earlier = connection(1, 11);
+        let live = connection(1, 12);
         cluster.hold(22, &[VIP]);
         cluster.event(21, open(earlier));
         cluster.event(22, open(live));
@@ -1139,7 +1143,8 @@ mod tests {
     #[test]
     fn the_end_of_an_entry_from_a_mid_stream_pickup_does_not_end_the_connection() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (real, picked_up) = (connection(1, 11), connection(1, 12));
+        let real = connection(1, 11);
+        let picked_up = connection(1, 12);
         cluster.event(22, open(real));
         assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {

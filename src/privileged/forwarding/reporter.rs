@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_change_for_the_election_is_reported_at_once_and_new_numbers_later() {
-        let (now, last) = (Instant::now(), ForwarderState::default());
+        let now = Instant::now();
+        let last = ForwarderState::default();
         let mut reporter = Reporter::new(Vec::new(), now);
         assert!(reporter.is_due(&last, now));
         reporter.last_state = Some((last.clone(), now));

@@ -72,7 +72,8 @@ impl Outgoing {
 
     pub(super) fn add_bulk_sync(&mut self, changes: &[Change]) {
         self.waiting.extend(changes.iter().cloned());
-        (self.bulk_sync_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
+        self.bulk_sync_left = self.unconfirmed();
+        self.max_waiting = changes.len() + MAX_WAITING;
     }
 
     /// The recipient is so far behind that the sender has to drop the stream. The recipient then
@@ -92,7 +93,8 @@ impl Outgoing {
             .rev()
         {
             self.bulk_sync_left = self.bulk_sync_left.saturating_sub(changes.len());
-            (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
+            self.delay = now.duration_since(sent_at);
+            self.repeated_at = None;
         }
         self.bulk_sync_left < before
     }
@@ -206,7 +208,8 @@ impl Incoming {
         if stream != self.stream {
             return Vec::new();
         }
-        (self.has_begun, self.has_received) = (true, true);
+        self.has_begun = true;
+        self.has_received = true;
         if (self.next..self.next.saturating_add(WINDOW)).contains(&number) {
             self.early.insert(number, changes);
         }
@@ -225,7 +228,8 @@ impl Incoming {
                 .sent_at
                 .is_none_or(|at| now.duration_since(at) >= CONFIRM_INTERVAL);
         is_due.then(|| {
-            (self.sent_at, self.has_received) = (Some(now), false);
+            self.sent_at = Some(now);
+            self.has_received = false;
             if self.has_begun {
                 Message::Next {
                     stream: self.stream,
@@ -259,7 +263,8 @@ mod tests {
 
     #[test]
     fn a_recipient_is_behind_while_changes_wait_for_room_in_the_window() {
-        let (mut outgoing, now) = (Outgoing::new(1, Vec::new()), Instant::now());
+        let mut outgoing = Outgoing::new(1, Vec::new());
+        let now = Instant::now();
         (0..2000).for_each(|port| outgoing.add(change(port)));
         outgoing.due(now);
         assert!(!outgoing.is_up_to_date(now));
@@ -275,7 +280,8 @@ mod tests {
         (outgoing, incoming): (&mut Outgoing, &mut Incoming),
         mut arrives: impl FnMut() -> bool,
     ) -> Vec<Change> {
-        let (mut received, mut now) = (Vec::new(), Instant::now());
+        let mut received = Vec::new();
+        let mut now = Instant::now();
         for change in changes {
             outgoing.add(change.clone());
         }
@@ -316,7 +322,8 @@ mod tests {
         ) {
             let changes: Vec<Change> = (0..count).map(change).collect();
             let mut lost = lost.into_iter().chain([false]).cycle();
-            let (mut outgoing, mut incoming) = (Outgoing::new(7, Vec::new()), Incoming::new(7));
+            let mut outgoing = Outgoing::new(7, Vec::new());
+            let mut incoming = Incoming::new(7);
             let received = exchange(&changes, (&mut outgoing, &mut incoming), || !lost.next().unwrap());
             prop_assert_eq!(received, changes);
         }

@@ -235,7 +235,8 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses
 /// them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
-    let (address, version) = (frontend.address, Version::of(frontend.address.ip()));
+    let address = frontend.address;
+    let version = Version::of(frontend.address.ip());
     let to = tcp_packet(version).bytes_are(
         Header::Network,
         version.destination_offset,

@@ -155,10 +155,8 @@ impl Kernel {
         tokio::spawn(connection);
         let changes =
             messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
-        let (queries, requests) = (
-            Requests::start("netlink", None),
-            Requests::start("addresses", None),
-        );
+        let queries = Requests::start("netlink", None);
+        let requests = Requests::start("addresses", None);
         let error = queries.error().or(requests.error());
         error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }

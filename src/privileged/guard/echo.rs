@@ -113,7 +113,8 @@ fn is_reply(message: &[u8], kind: u8, identifier: u16) -> bool {
 fn request(kind: u8, identifier: u16) -> [u8; HEADER] {
     let (sum, carry) = (u16::from(kind) << 8).overflowing_add(identifier);
     let checksum = !(sum + u16::from(carry));
-    let ([c, d], [i, j]) = (checksum.to_be_bytes(), identifier.to_be_bytes());
+    let [c, d] = checksum.to_be_bytes();
+    let [i, j] = identifier.to_be_bytes();
     [kind, 0, c, d, i, j, 0, 0]
 }
 

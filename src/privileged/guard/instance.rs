@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn two_daemons_have_different_numbers() {
-        let (first, second) = (Instance::claim(), Instance::claim());
+        let first = Instance::claim();
+        let second = Instance::claim();
         assert_ne!(first.number(), second.number());
     }
 }

@@ -153,7 +153,8 @@ impl Neighbours {
 
     /// Reads which machines have or probe which addresses, and whether more packets may wait.
     pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
-        let (mut packets, mut more) = (BTreeSet::new(), false);
+        let mut packets = BTreeSet::new();
+        let mut more = false;
         for socket in std::iter::once(&self.arp).chain(&self.ndp) {
             more |= socket.get_ref().read_packets(&mut packets);
         }

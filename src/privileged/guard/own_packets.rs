@@ -43,7 +43,8 @@ pub(super) fn table(name: &TableName) -> Batch {
         "finds messages with another source",
     );
     for version in Version::ALL {
-        let (sources, changed) = (version.named("sources"), version.named("changed"));
+        let sources = version.named("sources");
+        let changed = version.named("changed");
         batch.keep_set(
             &sources,
             NFT_SET_TIMEOUT | NFT_SET_EVAL,

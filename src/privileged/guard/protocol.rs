@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn the_largest_configuration_fits_into_a_packet() {
-        let (vips, addresses) = (config::MAX_VIPS, config::MAX_VIP_ADDRESSES);
+        let vips = config::MAX_VIPS;
+        let addresses = config::MAX_VIP_ADDRESSES;
         let address = IpAddr::from([0xff; 16]);
         let vip = GuardVip {
             id: VipId(u64::MAX),

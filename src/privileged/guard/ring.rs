@@ -229,10 +229,8 @@ impl Moves {
         if family == Family::Arp {
             return arp_table(name, &self.draining, lifetime);
         }
-        let (version, rings) = (
-            Version::ALL[usize::from(family == Family::Ipv6)],
-            self.rings(family),
-        );
+        let version = Version::ALL[usize::from(family == Family::Ipv6)];
+        let rings = self.rings(family);
         let has_rules =
             installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
@@ -465,10 +463,8 @@ impl MoveRules {
                 .map(|family| moves.table(table, *family, installed, self.lifetime))
                 .collect();
             (!tables.is_empty()).then(|| {
-                let (owner, bytes) = (
-                    self.spare_owner.clone().filter(|_| table.is_spare()),
-                    encode_together(&tables),
-                );
+                let owner = self.spare_owner.clone().filter(|_| table.is_spare());
+                let bytes = encode_together(&tables);
                 self.requests
                     .run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
             })
@@ -548,7 +544,8 @@ fn add_decisions(batch: &mut Batch, version: Version) {
             .within(&TTL_RANGE.0, &[LAST_TTL])
             .because("after a full circle")
     };
-    let (copy, pass_on) = (Rule::new().jump("copy"), Rule::new().jump("pass_on"));
+    let copy = Rule::new().jump("copy");
+    let pass_on = Rule::new().jump("pass_on");
     let connection = Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
     let keep = connection
         .jump("keep")
@@ -644,7 +641,8 @@ fn add_decisions(batch: &mut Batch, version: Version) {
 
 /// Adds the chains that the kernel calls.
 fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
-    let (in_ring, loopback) = (to(version, "passed_on"), interface_name("lo"));
+    let in_ring = to(version, "passed_on");
+    let loopback = interface_name("lo");
     let own_check = version.ttl(in_ring.clone().meta_is(Meta::InputInterface, &loopback));
     let own_check = own_check.within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
     let too_big = (0..).zip(version.too_big).fold(
@@ -760,7 +758,8 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     let (kind, length) = version.with_port();
     let key = ((kind << 12 | kind) << 6 | TYPE_PROTOCOL, 2 * length + 4);
     batch.keep_set("checks", NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None);
-    let (source, destination) = ((version.source_offset, 0), (version.destination_offset, 2));
+    let source = (version.source_offset, 0);
+    let destination = (version.destination_offset, 2);
     // Loads the address and the port of the check's socket, then those of the service, then the
     // protocol.
     let load_key = |rule: Rule, ends: [(u32, u32); 2]| {

@@ -33,7 +33,8 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         "the proxy's UDP replies get the VIP's port",
     );
     for port in ports {
-        let (vip, listener) = (port.address, port.listener());
+        let vip = port.address;
+        let listener = port.listener();
         let version = Version::of(vip.ip());
         let with_vip_at = |offset| {
             let rule = version

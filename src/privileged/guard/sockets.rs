@@ -56,10 +56,8 @@ struct Socket {
 impl Socket {
     /// Reads an `inet_diag_msg` with its attributes.
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (&[family, state, ..], id) = (
-            bytes.first_chunk::<4>()?,
-            *bytes.get(4..)?.first_chunk::<ID_LENGTH>()?,
-        );
+        let &[family, state, ..] = bytes.first_chunk::<4>()?;
+        let id = *bytes.get(4..)?.first_chunk::<ID_LENGTH>()?;
         let number = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
         let end = |port: usize, address: usize| {
             let ip = match i32::from(family) {
@@ -72,7 +70,9 @@ impl Socket {
                 u16::from_be_bytes([id[port], id[port + 1]]),
             ))
         };
-        let (unacknowledged, user, inode) = (number(60)?, number(64)?, number(68)?);
+        let unacknowledged = number(60)?;
+        let user = number(64)?;
+        let inode = number(68)?;
         let options = attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SOCKOPT)
             .next()
             .and_then(<[u8]>::first);
@@ -106,11 +106,9 @@ impl Sockets {
     /// Reads the sockets from the kernel. That takes some milliseconds, and longer with many
     /// connections.
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
-        let (kernel, mut all, mut listening) = (
-            open_socket(Some(SOCK_DIAG), 0)?,
-            Vec::new(),
-            BTreeSet::new(),
-        );
+        let kernel = open_socket(Some(SOCK_DIAG), 0)?;
+        let mut all = Vec::new();
+        let mut listening = BTreeSet::new();
         for family in [libc::AF_INET, libc::AF_INET6] {
             let dump = encode(
                 SOCK_DIAG_BY_FAMILY,

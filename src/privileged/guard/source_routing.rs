@@ -119,7 +119,8 @@ fn plan(
     vips: &[IpAddr],
     table: u32,
 ) -> BTreeSet<Entry> {
-    let (mut entries, mut subnets) = (BTreeSet::new(), BTreeSet::new());
+    let mut entries = BTreeSet::new();
+    let mut subnets = BTreeSet::new();
     for vip in vips.iter().copied().filter(IpAddr::is_ipv4) {
         let around = || own.iter().filter(|(_, network)| contains(*network, vip));
         let shared = around().any(|(other, _)| *other != interface);
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn only_a_shared_subnet_gets_a_table_and_only_its_gateways_change_the_interface() {
-        let (shared, containers) = ((ip("192.0.2.0"), 24), (ip("172.17.0.0"), 16));
+        let shared = (ip("192.0.2.0"), 24);
+        let containers = (ip("172.17.0.0"), 16);
         let mut routes = vec![
             route("192.0.2.0", 24, 0, (2, None)),
             route("172.17.0.0", 16, 0, (4, None)),
@@ -203,13 +205,11 @@ mod tests {
             table: 9,
             destination,
         };
-        let (link, rule) = (
-            to(shared, Path::Link(3)),
-            Entry::Rule {
-                source: ip("192.0.2.69"),
-                table: 9,
-            },
-        );
+        let link = to(shared, Path::Link(3));
+        let rule = Entry::Rule {
+            source: ip("192.0.2.69"),
+            table: 9,
+        };
         let default = to((ip("0.0.0.0"), 0), Path::Gateway(3, ip("192.0.2.1")));
 
         assert_eq!(entries(&[(3, shared), (4, containers)], &routes), []);

@@ -161,10 +161,8 @@ fn add_spreading(
             None => groups.push((&vip.shares, addresses.collect())),
         }
     }
-    let (by_port, by_hash) = (
-        version.named(&format!("{ingress}_ports")),
-        version.named(&format!("{ingress}_nodes")),
-    );
+    let by_port = version.named(&format!("{ingress}_ports"));
+    let by_hash = version.named(&format!("{ingress}_nodes"));
     batch.add_chain(
         &by_hash,
         "a hash of the client's address and port selects a node's MAC address",
@@ -265,7 +263,8 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
             .bytes_are(Header::Network, offset, &foreign);
         of_transport(rule, version, Transport::Udp).destination_port_is(spread_check::PORT)
     };
-    let (vips, length) = (version.named("vips"), version.address.1);
+    let vips = version.named("vips");
+    let length = version.address.1;
 
     let reply = version
         .destination(with_foreign_at(version.source_offset))

@@ -108,7 +108,8 @@ impl Files {
 impl FileCopy {
     fn read(path: &Path) -> Self {
         let read = |file: File| {
-            let (mode, mut bytes) = (file.metadata()?.permissions().mode() & 0o777, Vec::new());
+            let mode = file.metadata()?.permissions().mode() & 0o777;
+            let mut bytes = Vec::new();
             // One byte more, so that the reader of the copy can see that the file is too large.
             file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes)?;
             Ok(Content::Read { mode, bytes })
@@ -282,7 +283,8 @@ mod tests {
         let mut store = FileStore::default();
         let first = write("first");
         store.read(&path);
-        let (unread, invalid) = (write("unread"), write("'"));
+        let unread = write("unread");
+        let invalid = write("'");
         assert!(store.keep(first, &path));
         assert!(!store.keep(unread, &path) && !store.keep(invalid, &path));
 

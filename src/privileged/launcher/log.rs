@@ -24,7 +24,8 @@ pub(crate) fn warn(message: impl Display) {
 /// Drops the line if the disk is full or the reader of the pipe has stopped: the process must
 /// continue.
 fn write_line(line: &str) {
-    let (log, line) = (io::stderr(), with_priorities(line));
+    let log = io::stderr();
+    let line = with_priorities(line);
     if poll(
         &mut [PollFd::new(&log, PollFlags::OUT)],
         Some(&Timespec::default()),

@@ -70,7 +70,8 @@ impl Chain {
         let is_filter = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
             && text(chain, NFTA_CHAIN_TYPE)? == "filter";
-        let (table, name) = (text(chain, NFTA_TABLE_NAME)?, text(chain, NFTA_CHAIN_NAME)?);
+        let table = text(chain, NFTA_TABLE_NAME)?;
+        let name = text(chain, NFTA_CHAIN_NAME)?;
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
         is_filter.then_some(Self {
             family,

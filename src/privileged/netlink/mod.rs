@@ -148,7 +148,8 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
 /// Passes all packets that have arrived to `handle`. Returns whether the kernel has dropped some,
 /// because there were too many.
 pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io::Result<bool> {
-    let (mut packet, mut has_lost) = (vec![0; MAX_PACKET], false);
+    let mut packet = vec![0; MAX_PACKET];
+    let mut has_lost = false;
     loop {
         match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
             Ok((length, _)) => handle(&packet[..length.min(MAX_PACKET)]),

@@ -670,7 +670,8 @@ mod tests {
     #[test]
     fn only_the_last_change_of_a_batch_is_acknowledged() {
         let batch = Batch::removal(Family::Netdev, &TableName::new("t"));
-        let (mut acknowledged, mut sequence) = (Vec::new(), Vec::new());
+        let mut acknowledged = Vec::new();
+        let mut sequence = Vec::new();
         let mut rest = &*batch.encode();
         while let Some(length) = rest.first_chunk().map(|length| u32::from_ne_bytes(*length)) {
             let (message, after) = rest.split_at(length as usize);

@@ -529,7 +529,8 @@ impl Rule {
     /// free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
     pub(crate) fn snat(self, version: Version, is_random: bool) -> Self {
         // The registers behind the longest address.
-        let (first, last) = (4, 5);
+        let first = 4;
+        let last = 5;
         let flags = if is_random {
             NF_NAT_RANGE_PROTO_RANDOM_FULLY
         } else {

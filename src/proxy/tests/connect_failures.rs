@@ -75,7 +75,8 @@ fn a_fallback_target_serves_when_no_other_target_does() {
 
 #[test]
 fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_one() {
-    let ((first, socket), second) = (refusing(), Backend::greeting("second"));
+    let (first, socket) = refusing();
+    let second = Backend::greeting("second");
     let backends = [(first, 1), (second.address, 1)];
     let service = Service::start(&backends);
     service.set_pool(&Pool {
@@ -98,7 +99,8 @@ fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_
 
 #[test]
 fn with_first_a_client_waits_for_an_overdue_backend() {
-    let (mut first, second) = (SilentBackend::new(), Backend::greeting("second"));
+    let mut first = SilentBackend::new();
+    let second = Backend::greeting("second");
     let backends = [(first.address, 1), (second.address, 1)];
     let service = Service::start(&backends);
     let mut targets = targets(&backends);
@@ -151,7 +153,8 @@ fn when_all_backends_refuse_each_is_tried_once_before_the_pause() {
 
 #[test]
 fn an_overdue_connect_is_given_up_for_the_next_backend_before_the_timeout() {
-    let (silent, alive) = (SilentBackend::new(), Backend::greeting("alive"));
+    let silent = SilentBackend::new();
+    let alive = Backend::greeting("alive");
     let service = Service::start(&[(silent.address, 1), (alive.address, 1)]);
     assert_eq!(service.greeting(), "alive");
     assert_eq!(service.report(), overdue(0, silent.address));
@@ -189,7 +192,8 @@ fn a_slow_backend_gets_a_second_chance_when_all_others_fail() {
 
 #[test]
 fn after_a_short_connect_timeout_the_next_backend_is_tried() {
-    let (silent, alive) = (SilentBackend::new(), Backend::greeting("alive"));
+    let silent = SilentBackend::new();
+    let alive = Backend::greeting("alive");
     let backends = [(silent.address, 1), (alive.address, 1)];
     let service = with_connect_timeout(Duration::from_millis(50)).start(&backends);
     assert_eq!(service.greeting(), "alive");

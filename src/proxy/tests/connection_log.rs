@@ -77,7 +77,8 @@ fn the_end_of_a_connection_names_the_side_that_has_reset_it() {
     let service = start(backend.address, LONG_TIMEOUTS);
     // The proxy knows that the backend is connected as soon as it has relayed a byte.
     let connect = || {
-        let (mut client, mut server) = (service.connect(), connections.recv_timeout(LONG).unwrap());
+        let mut client = service.connect();
+        let mut server = connections.recv_timeout(LONG).unwrap();
         client.write_all(b"a").unwrap();
         server.read_exact(&mut [0]).unwrap();
         (client, server)

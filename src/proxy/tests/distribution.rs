@@ -11,7 +11,8 @@ use chinthe_config::{self as config, Timeouts};
 
 #[test]
 fn a_hundred_connections_over_two_workers_are_fifty_for_each_of_two_backends() {
-    let (one, two) = (Backend::greeting("one"), Backend::greeting("two"));
+    let one = Backend::greeting("one");
+    let two = Backend::greeting("two");
     let service = Setup {
         workers: 2,
         ..Setup::default()
@@ -37,7 +38,8 @@ fn a_hundred_connections_over_two_workers_are_fifty_for_each_of_two_backends() {
 
 #[test]
 fn shares_are_exact_for_clients_that_are_connected_at_the_same_time() {
-    let (one, two) = (Backend::greeting("one"), Backend::greeting("two"));
+    let one = Backend::greeting("one");
+    let two = Backend::greeting("two");
     let service = Setup {
         workers: 2,
         ..Setup::default()
@@ -89,7 +91,8 @@ fn weighted_shares_are_exact_with_two_workers_and_eight_clients() {
 
 #[test]
 fn new_pools_apply_to_new_connections_and_open_ones_stay_at_their_backend() {
-    let (echo, named) = (Backend::echo(), Backend::greeting("named"));
+    let echo = Backend::echo();
+    let named = Backend::greeting("named");
     let both = [(echo.address, 1), (named.address, 1)];
     let service = Service::start(&both[..1]);
     let mut open = service.connect();
@@ -161,7 +164,8 @@ fn a_service_has_exactly_its_limit_of_connections_over_all_workers() {
 
 #[test]
 fn clients_wait_until_a_backend_has_a_free_place() {
-    let (one, two) = (Backend::echo(), Backend::echo());
+    let one = Backend::echo();
+    let two = Backend::echo();
     let timeouts = Timeouts {
         queue: LONG,
         ..LONG_TIMEOUTS

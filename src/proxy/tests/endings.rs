@@ -287,9 +287,11 @@ fn open_connections_continue_after_the_listeners_are_closed() {
 
 #[test]
 fn connections_to_a_closed_backend_end_and_others_continue() {
-    let (first, second) = (Backend::echo(), Backend::echo());
+    let first = Backend::echo();
+    let second = Backend::echo();
     let service = Setup::default().start(&[(first.address, 1), (second.address, 1)]);
-    let (mut to_first, mut to_second) = (service.connect(), service.connect());
+    let mut to_first = service.connect();
+    let mut to_second = service.connect();
     exchange_byte(&mut to_first);
     exchange_byte(&mut to_second);
     let pool = Pool {
@@ -305,7 +307,8 @@ fn connections_to_a_closed_backend_end_and_others_continue() {
 
 #[test]
 fn a_client_that_is_connecting_to_a_closed_backend_gets_another_one() {
-    let (silent, alive) = (SilentBackend::new(), Backend::greeting("alive"));
+    let silent = SilentBackend::new();
+    let alive = Backend::greeting("alive");
     let service = Service::start(&[(silent.address, 1)]);
     let mut client = service.connect();
     wait_until(|| service.service_counters().connections == 1);

@@ -247,7 +247,8 @@ impl Backend {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let stopping = Arc::new(AtomicBool::new(false));
-        let (stop, serve) = (Arc::clone(&stopping), Arc::new(serve));
+        let stop = Arc::clone(&stopping);
+        let serve = Arc::new(serve);
         let thread = std::thread::spawn(move || {
             loop {
                 // A blocked `accept` would reserve a file descriptor, and some tests need the last

@@ -28,10 +28,8 @@ fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_l
         }
         client
     };
-    let (mut first, mut other) = (
-        connect("TCP4 10.0.0.1 10.0.0.9"),
-        connect("TCP4 10.0.0.2 10.0.0.9"),
-    );
+    let mut first = connect("TCP4 10.0.0.1 10.0.0.9");
+    let mut other = connect("TCP4 10.0.0.2 10.0.0.9");
     exchange_byte(&mut first);
     exchange_byte(&mut other);
     assert!(connect("TCP6 ::ffff:10.0.0.1 ::1").read(&mut [0]).is_err());

@@ -87,11 +87,9 @@ impl Service {
 
 #[test]
 fn a_backend_that_stays_keeps_its_counters_and_a_removed_one_loses_them() {
-    let (one, two, three) = (
-        Backend::greeting("one"),
-        Backend::greeting("two"),
-        Backend::greeting("three"),
-    );
+    let one = Backend::greeting("one");
+    let two = Backend::greeting("two");
+    let three = Backend::greeting("three");
     let service = Setup {
         workers: 2,
         ..Setup::default()
@@ -118,7 +116,8 @@ fn a_backend_that_stays_keeps_its_counters_and_a_removed_one_loses_them() {
 
 #[test]
 fn an_open_connection_stays_at_its_removed_backend() {
-    let (echo, named) = (Backend::echo(), Backend::greeting("named"));
+    let echo = Backend::echo();
+    let named = Backend::greeting("named");
     let service = Service::start(&[(echo.address, 1)]);
     let mut open = service.connect();
     exchange_byte(&mut open);
@@ -173,13 +172,15 @@ fn a_higher_limit_admits_the_client_that_waits() {
 
 #[test]
 fn a_hundred_plans_lose_no_client() {
-    let (one, two) = (Backend::greeting("one"), Backend::greeting("two"));
+    let one = Backend::greeting("one");
+    let two = Backend::greeting("two");
     let service = Setup {
         workers: 2,
         ..Setup::default()
     }
     .start(&[(one.address, 1), (two.address, 1)]);
-    let (address, done) = (service.address, Arc::new(AtomicBool::new(false)));
+    let address = service.address;
+    let done = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..4)
         .map(|_| {
             let done = Arc::clone(&done);
@@ -214,7 +215,8 @@ fn a_hundred_plans_lose_no_client() {
 #[test]
 fn a_new_service_is_served_and_open_connections_of_a_removed_service_continue() {
     const NEW: ServiceId = ServiceId(1);
-    let (echo, named) = (Backend::echo(), Backend::greeting("named"));
+    let echo = Backend::echo();
+    let named = Backend::greeting("named");
     let service = Service::start(&[(echo.address, 1)]);
     let mut open = service.connect();
     exchange_byte(&mut open);

@@ -101,15 +101,11 @@ fn use_all_descriptors() {
     let mut client = service.connect();
     client.write_all(b"a").unwrap();
     wait_until(|| service.counters().accept_pauses >= 1);
-    let (loops, pauses) = (
-        service.proxy.loop_counts()[0],
-        service.counters().accept_pauses,
-    );
+    let loops = service.proxy.loop_counts()[0];
+    let pauses = service.counters().accept_pauses;
     wait_until(|| service.counters().accept_pauses >= pauses + 3);
-    let (loops, pauses) = (
-        service.proxy.loop_counts()[0] - loops,
-        service.counters().accept_pauses - pauses,
-    );
+    let loops = service.proxy.loop_counts()[0] - loops;
+    let pauses = service.counters().accept_pauses - pauses;
     assert!(loops <= 4 * pauses, "{loops} loops for {pauses} pauses");
 
     // One descriptor for the client and none for its backend: the client is rejected and counted.

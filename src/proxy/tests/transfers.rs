@@ -112,7 +112,8 @@ fn transfer_in_both_directions(settings: config::Proxy) {
     let bytes = random_bytes(20_000_000);
     let expected = Arc::clone(&bytes);
     let backend = Backend::new(move |mut stream| {
-        let (mut sender, sent) = (stream.try_clone().unwrap(), Arc::clone(&expected));
+        let mut sender = stream.try_clone().unwrap();
+        let sent = Arc::clone(&expected);
         let sending = std::thread::spawn(move || {
             let (large, rest) = sent.split_at(8_000_000);
             sender.write_all(large).unwrap();
@@ -133,7 +134,8 @@ fn transfer_in_both_directions(settings: config::Proxy) {
     }
     .start(&[(backend.address, 1)]);
     let mut client = service.connect();
-    let (mut sender, sent) = (client.try_clone().unwrap(), Arc::clone(&bytes));
+    let mut sender = client.try_clone().unwrap();
+    let sent = Arc::clone(&bytes);
     let sending = std::thread::spawn(move || {
         sender.write_all(&sent).unwrap();
         sender.shutdown(Shutdown::Write).unwrap();
@@ -241,7 +243,8 @@ fn a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory() {
                 ..Setup::default()
             }
             .start(&backends);
-            let (address, number) = (service.address, AtomicUsize::new(0));
+            let address = service.address;
+            let number = AtomicUsize::new(0);
             let exchange = || {
                 let source = 1 + number.fetch_add(1, Ordering::Relaxed) % 8;
                 let mut client = connect_from([127, 9, 0, source as u8].into(), address);

@@ -89,7 +89,8 @@ fn a_worker_sleeps_while_its_clients_wait() {
     let service = unchecked(with_queue_timeout(LONG));
     let _clients: Vec<_> = (0..50).map(|_| service.connect()).collect();
     wait_for_waiting(&service, 50);
-    let (started, before) = (Instant::now(), service.proxy.loop_counts()[0]);
+    let started = Instant::now();
+    let before = service.proxy.loop_counts()[0];
     // A sleeping worker wakes up once per second.
     wait_until(|| service.proxy.loop_counts()[0] >= before + 2);
     assert!(
@@ -102,7 +103,9 @@ fn a_worker_sleeps_while_its_clients_wait() {
 #[test]
 fn a_client_that_closes_or_resets_its_connection_does_not_wait_any_more() {
     let service = unchecked(with_queue_timeout(LONG));
-    let (closing, resetting, staying) = (service.connect(), service.connect(), service.connect());
+    let closing = service.connect();
+    let resetting = service.connect();
+    let staying = service.connect();
     wait_for_waiting(&service, 3);
     closing.shutdown(Shutdown::Write).unwrap();
     reset(resetting);

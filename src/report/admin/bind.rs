@@ -36,7 +36,8 @@ pub enum BindError {
 
 /// Explains an error of [`bind_tcp`] for `admin.listen`.
 pub fn tcp_failure(address: SocketAddr, error: &io::Error) -> Failure {
-    let (ip, port) = (address.ip(), address.port());
+    let ip = address.ip();
+    let port = address.port();
     let (reason, hint) = match error.kind() {
         io::ErrorKind::AddrInUse => (
             format!("port {port} of {ip} is in use"),

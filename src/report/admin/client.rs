@@ -289,7 +289,8 @@ pub fn follow_events(
         let reply = timeout(REQUEST_TIMEOUT, send(target, get, String::new()))
             .await
             .map_err(timed_out)??;
-        let (mut body, mut parser) = (reply.into_body(), EventParser::default());
+        let mut body = reply.into_body();
+        let mut parser = EventParser::default();
         loop {
             let frame = timeout(STREAM_TIMEOUT, body.frame())
                 .await

@@ -208,10 +208,8 @@ mod tests {
 
     #[test]
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
-        let (log, subscribers) = (
-            EventLog::default(),
-            Arc::new(Semaphore::new(MAX_SUBSCRIBERS)),
-        );
+        let log = EventLog::default();
+        let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
         let subscribe = || log.subscribe(0, &subscribers);
         let mut all: Vec<_> = (0..MAX_SUBSCRIBERS)
             .map(|_| subscribe().expect("a free place"))

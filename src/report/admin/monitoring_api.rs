@@ -155,11 +155,13 @@ fn wants_open_metrics(headers: &HeaderMap) -> bool {
         .get_all(header::ACCEPT)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let (mut open_metrics, mut text) = (0.0_f32, 0.0_f32);
+    let mut open_metrics = 0.0_f32;
+    let mut text = 0.0_f32;
     for range in accepted.flat_map(|value| value.split(',')) {
         let mut parts = range.split(';').map(str::trim);
         let media_type = parts.next().unwrap_or_default();
-        let (mut quality, mut version) = (1.0_f32, None);
+        let mut quality = 1.0_f32;
+        let mut version = None;
         for (key, value) in parts.filter_map(|part| part.split_once('=')) {
             match key.trim().to_ascii_lowercase().as_str() {
                 "q" => {

@@ -273,7 +273,9 @@ fn event(event: &Event) -> Markup {
             .and_then(Value::as_str)
             .unwrap_or_default()
     };
-    let (timestamp, level, name) = (text("timestamp"), text("level"), text("event"));
+    let timestamp = text("timestamp");
+    let level = text("level");
+    let name = text("event");
     // The time of `2026-11-22T17:38:12.836083Z`.
     let time = timestamp.get(11..19).unwrap_or(timestamp);
     let other = event

@@ -308,7 +308,8 @@ where
             }
         }
         let last_active = Rc::new(Cell::new(Instant::now()));
-        let (certificate, context) = (certificate(), Rc::clone(context));
+        let certificate = certificate();
+        let context = Rc::clone(context);
         let transport = match transport {
             Transport::Tcp(from) if certificate.is_some() => Transport::Tls(from),
             other => other,
@@ -341,10 +342,12 @@ async fn serve_connection<S>(stream: S, client: Client, context: Rc<Context>)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (last_active, idle_timeout) = (Rc::clone(&client.last_active), client.idle_timeout);
+    let last_active = Rc::clone(&client.last_active);
+    let idle_timeout = client.idle_timeout;
     let service = service_fn(|request| {
         last_active.set(Instant::now());
-        let (context, client) = (Rc::clone(&context), client.clone());
+        let context = Rc::clone(&context);
+        let client = client.clone();
         async move { Ok::<_, Infallible>(routes::answer(request, &client, &context).await) }
     });
     let connection = http1::Builder::new()

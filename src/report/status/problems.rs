@@ -414,17 +414,16 @@ impl Problem<'_> {
             Self::ServiceWithoutBackend {
                 service: Service { name, backends, .. },
             } => {
-                let (mut reasons, mut hints) = (Vec::new(), Vec::new());
+                let mut reasons = Vec::new();
+                let mut hints = Vec::new();
                 for backend in backends {
                     let (reason, hint) = reason_against_use(backend);
                     reasons.push(format!("`{}` {reason}", backend.name));
                     hints.extend((!hints.contains(&hint)).then_some(hint));
                 }
                 if backends.is_empty() {
-                    (reasons, hints) = (
-                        vec!["it has none".to_owned()],
-                        vec!["add a `[[service.backend]]`"],
-                    );
+                    reasons = vec!["it has none".to_owned()];
+                    hints = vec!["add a `[[service.backend]]`"];
                 }
                 // One usable backend is enough, and gossip has little room.
                 hints.truncate(2);
@@ -719,7 +718,8 @@ impl Problem<'_> {
                 )
             }
             Self::ClocksDiffer { member, difference } => {
-                let (first, second) = (member.min(node), member.max(node));
+                let first = member.min(node);
+                let second = member.max(node);
                 let difference = duration_text(difference.as_secs_f64().round() as u64);
                 let hint = "set up time synchronisation on both, for example chrony; `timedatectl` shows its state";
                 text(

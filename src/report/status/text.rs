@@ -23,11 +23,9 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         }
     }
     let ready = if status.ready { "ready" } else { "not ready" };
-    let (cluster, node, quorum) = (
-        clean(&status.cluster),
-        clean(&status.node),
-        clean(&status.quorum),
-    );
+    let cluster = clean(&status.cluster);
+    let node = clean(&status.node);
+    let quorum = clean(&status.quorum);
     writeln!(
         text,
         "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}"
@@ -53,7 +51,8 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         }
     }
     if let Some(forwarding) = &status.forwarding {
-        let (copies, unconfirmed) = (forwarding.copies, forwarding.unconfirmed);
+        let copies = forwarding.copies;
+        let unconfirmed = forwarding.unconfirmed;
         let delay = forwarding.delay_microseconds as f64 / 1000.0;
         writeln!(
             text,
@@ -577,10 +576,10 @@ myweb                                                     3
             backend.connections_total = Some(10 * times);
             backend.traffic.ends =
                 [("normal".into(), 7 * times), ("no_reply".into(), 3 * times)].into();
-            (backend.traffic.bytes_in, backend.traffic.bytes_out) =
-                (400 * times, 3_000_000 * times);
-            (backend.traffic.replies, backend.traffic.reply_microseconds) =
-                (times, 1000 * times * times);
+            backend.traffic.bytes_in = 400 * times;
+            backend.traffic.bytes_out = 3_000_000 * times;
+            backend.traffic.replies = times;
+            backend.traffic.reply_microseconds = 1000 * times * times;
             status
         };
         let row = |text: String| {

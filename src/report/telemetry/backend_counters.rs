@@ -107,7 +107,8 @@ impl BackendCounters {
     /// Sets whether the downtime grows from now on.
     pub(super) fn set_down(&self, is_down: bool) {
         let mut counts = self.counts();
-        (counts.downtime, counts.down_since) = (counts.downtime(), is_down.then(Instant::now));
+        counts.downtime = counts.downtime();
+        counts.down_since = is_down.then(Instant::now);
     }
 
     pub(super) fn add_to(&self, families: &mut Families<'_>) {

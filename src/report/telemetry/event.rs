@@ -251,11 +251,9 @@ impl<'a> Event<'a> {
             phases,
             ..
         } = *transition;
-        let (from, to, cause) = (
-            transition.from.as_str(),
-            transition.to.as_str(),
-            transition.cause.as_str(),
-        );
+        let from = transition.from.as_str();
+        let to = transition.to.as_str();
+        let cause = transition.cause.as_str();
         match (transition.from, transition.to) {
             (_, VipState::Active) => Self::VipAcquired {
                 vip,

@@ -79,7 +79,8 @@ impl<'a> Families<'a> {
         labels: Labels<'_>,
         metric: &Metric,
     ) {
-        let (name, help) = (family.name(), family.help());
+        let name = family.name();
+        let help = family.help();
         if family.get_field_type() == MetricType::HISTOGRAM {
             let histogram = metric.get_histogram();
             let buckets = histogram

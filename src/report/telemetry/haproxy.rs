@@ -50,10 +50,8 @@ fn add_process(families: &mut Families<'_>, status: &Status, process: &[MetricFa
             .next()
             .unwrap_or_default()
     };
-    let (started, max_fds) = (
-        gauge("process_start_time_seconds"),
-        gauge("process_max_fds"),
-    );
+    let started = gauge("process_start_time_seconds");
+    let max_fds = gauge("process_max_fds");
 
     families.add(
         "haproxy_process_nbproc",
@@ -364,8 +362,8 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
         AdminState::Ready if server.usable => "UP",
         AdminState::Ready => "DOWN",
     };
-    let (failed_checks, check_duration) =
-        (counts.failed_checks(), counts.check_duration.as_secs_f64());
+    let failed_checks = counts.failed_checks();
+    let check_duration = counts.check_duration.as_secs_f64();
     let downs = counts.transitions[Verdict::Down as usize];
     let last_change = Timestamp::now()
         .duration_since(counts.changed_at)

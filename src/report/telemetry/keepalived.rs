@@ -27,7 +27,8 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metric
             .map(|reason| counters.peer_messages_rejected.sum(&labels(reason)))
             .sum()
     };
-    let (sent, received) = (messages("out"), messages("in"));
+    let sent = messages("out");
+    let received = messages("in");
     let malformed = rejected(&["short", "malformed"]);
     let unauthentic = rejected(&["key", "forged", "replayed"]);
 

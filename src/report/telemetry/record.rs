@@ -115,7 +115,8 @@ impl Record {
 
     /// The record as one line of text.
     pub fn line(&self, colour: bool) -> String {
-        let (level, summary) = (self.level, self.summary());
+        let level = self.level;
+        let summary = self.summary();
         if !colour {
             return format!("{:.6} {level:>5} {summary}", self.at);
         }

@@ -139,7 +139,8 @@ impl Tracing {
 
     pub(super) fn new(provider: SdkTracerProvider, cluster: &str, node: &str) -> Self {
         let tracer = provider.tracer(SERVICE);
-        let (cluster, node) = (cluster.to_owned(), node.to_owned());
+        let cluster = cluster.to_owned();
+        let node = node.to_owned();
         Self {
             provider,
             tracer,
@@ -173,10 +174,8 @@ impl Tracing {
             return;
         };
         let trace = FailoverTrace::of(&self.cluster, takeover.vip, takeover.term);
-        let (end, total) = (
-            SystemTime::now(),
-            phases.detect + phases.elect + phases.assign + announce,
-        );
+        let end = SystemTime::now();
+        let total = phases.detect + phases.elect + phases.assign + announce;
         let attributes = [
             KeyValue::new("chinthe.cause", transition.cause.as_str()),
             KeyValue::new("chinthe.priority", i64::from(transition.priority)),

@@ -43,7 +43,8 @@ impl Syslog {
 
     /// The message format of RFC 5424 section 6, without structured data.
     fn message(&self, record: &Record) -> String {
-        let (node, priority) = (&self.node, self.facility.0 * 8 + INFORMATIONAL);
+        let node = &self.node;
+        let priority = self.facility.0 * 8 + INFORMATIONAL;
         format!(
             "<{priority}>1 {:.6} {node} chinthe {} - - {}",
             record.at,

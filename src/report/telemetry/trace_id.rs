@@ -29,7 +29,8 @@ impl FailoverTrace {
         }
         let hash = hasher.update(&term.to_be_bytes()).finalize();
         let bytes = hash.as_bytes();
-        let (mut trace, mut root) = ([0; 16], [0; 8]);
+        let mut trace = [0; 16];
+        let mut root = [0; 8];
         trace.copy_from_slice(&bytes[..16]);
         root.copy_from_slice(&bytes[16..24]);
         // Zero is not a valid id.

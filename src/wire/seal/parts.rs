@@ -47,7 +47,8 @@ impl Reassembly {
         let first = counter
             .checked_sub(u64::from(*index))
             .ok_or(Reject::Malformed)?;
-        let (index, count) = (usize::from(*index), usize::from(*count));
+        let index = usize::from(*index);
+        let count = usize::from(*count);
         if index >= count || count > MAX_PARTS || content.len() > MAX_CONTENT {
             return Err(Reject::Malformed);
         }

@@ -126,7 +126,8 @@ fn the_gossip_of_two_nodes_with_the_same_name_is_accepted_in_turn() {
 
 #[test]
 fn messages_are_accepted_after_the_sender_has_answered_a_challenge() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     assert_eq!(a.open(&b.seal(b"first")), data(b"first", 2, 22));
     let sealed = b.seal(b"second");
@@ -136,7 +137,8 @@ fn messages_are_accepted_after_the_sender_has_answered_a_challenge() {
 
 #[test]
 fn a_long_message_arrives_in_short_datagrams_in_any_order_and_only_with_all_of_them() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     let whole = MAX_DATAGRAM - OVERHEAD;
     for (length, count) in [
@@ -148,7 +150,8 @@ fn a_long_message_arrives_in_short_datagrams_in_any_order_and_only_with_all_of_t
         (MAX_BODY, 61),
     ] {
         let body: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
-        let (earlier, later) = (b.envelope.seal(&body, ROUTE), b.envelope.seal(&body, ROUTE));
+        let earlier = b.envelope.seal(&body, ROUTE);
+        let later = b.envelope.seal(&body, ROUTE);
         assert_eq!(later.len(), count, "{length} bytes");
         let (last, full) = later.split_last().unwrap();
         assert!(
@@ -165,7 +168,8 @@ fn a_long_message_arrives_in_short_datagrams_in_any_order_and_only_with_all_of_t
 
 #[test]
 fn a_datagram_is_accepted_only_once() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     let sealed = b.seal(b"once");
     assert!(a.open(&sealed).is_ok());
@@ -174,7 +178,8 @@ fn a_datagram_is_accepted_only_once() {
 
 #[test]
 fn a_datagram_is_accepted_only_on_its_route() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     let other = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     let sealed = b.seal(b"grant");
@@ -196,7 +201,8 @@ fn a_datagram_is_accepted_only_on_its_route() {
 
 #[test]
 fn datagrams_from_before_the_proof_are_refused() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     let recorded = b.seal(b"I hold it");
     a.accept(&mut b);
     assert_eq!(a.open(&recorded), Err(Reject::Replayed));
@@ -204,7 +210,8 @@ fn datagrams_from_before_the_proof_are_refused() {
 
 #[test]
 fn datagrams_may_arrive_out_of_order_within_the_window() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     let sealed: Vec<_> = (0..130u8).map(|n| b.seal(&[n])).collect();
     assert!(a.open(&sealed[129]).is_ok());
@@ -219,7 +226,8 @@ fn datagrams_may_arrive_out_of_order_within_the_window() {
 
 #[test]
 fn a_restarted_node_refuses_recorded_datagrams() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.accept(&mut b);
     let recorded = b.seal(b"resign");
     assert!(a.open(&recorded).is_ok());
@@ -231,7 +239,8 @@ fn a_restarted_node_refuses_recorded_datagrams() {
 
 #[test]
 fn a_proof_is_accepted_only_as_the_answer_to_its_challenge() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     let challenge = a.reply_to(&b.seal(b""));
     let proof = b.reply_to(&challenge);
     assert!(a.open(&proof).is_ok());
@@ -242,7 +251,8 @@ fn a_proof_is_accepted_only_as_the_answer_to_its_challenge() {
 
 #[test]
 fn a_recorded_proof_does_not_bring_back_an_earlier_incarnation() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     let recorded = b.seal(b"I hold it");
     let challenge = a.reply_to(&recorded);
     let proof = b.reply_to(&challenge);
@@ -255,7 +265,9 @@ fn a_recorded_proof_does_not_bring_back_an_earlier_incarnation() {
 
 #[test]
 fn recorded_datagrams_do_not_invalidate_the_challenge_of_a_new_incarnation() {
-    let (mut a, mut old, mut new) = (Node::new(1, 11), Node::new(2, 22), Node::new(2, 23));
+    let mut a = Node::new(1, 11);
+    let mut old = Node::new(2, 22);
+    let mut new = Node::new(2, 23);
     let challenge = a.reply_to(&new.seal(b""));
     a.reply_to(&old.seal(b""));
     let proof = new.reply_to(&challenge);
@@ -264,7 +276,8 @@ fn recorded_datagrams_do_not_invalidate_the_challenge_of_a_new_incarnation() {
 
 #[test]
 fn a_node_does_not_answer_a_challenge_for_its_earlier_incarnation() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     let challenge = a.reply_to(&b.seal(b""));
     let mut restarted = Node::new(2, 23);
     assert_eq!(restarted.open(&challenge), Err(Reject::Replayed));
@@ -272,7 +285,8 @@ fn a_node_does_not_answer_a_challenge_for_its_earlier_incarnation() {
 
 #[test]
 fn a_sender_is_challenged_at_most_every_50_ms() {
-    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
     a.reply_to(&b.seal(b""));
     assert_eq!(a.open(&b.seal(b"")), Err(Reject::Unproven));
     let later = NOW + CHALLENGE_INTERVAL;
@@ -368,7 +382,8 @@ proptest! {
 
     #[test]
     fn a_datagram_with_one_changed_bit_is_refused(at in 0usize..60, bit in 0u8..8) {
-        let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+        let mut a = Node::new(1, 11);
+        let mut b = Node::new(2, 22);
         a.accept(&mut b);
         let mut sealed = b.seal(b"abcd");
         sealed[at] ^= 1 << bit;

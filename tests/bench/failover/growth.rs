@@ -91,7 +91,8 @@ pub(crate) fn main(chart: Option<&str>) -> Result<()> {
 
 /// Measures one contender with one size, and prints the [`Sample`] as JSON.
 pub(crate) fn one(contender: &str, vips: &str, backends: &str) -> Result<ExitCode> {
-    let (vips, backends) = (vips.parse()?, backends.parse()?);
+    let vips = vips.parse()?;
+    let backends = backends.parse()?;
     Ok(enter(|sandbox| {
         let sample = measure(sandbox, contender == "chinthe", vips, backends);
         let line = sample.and_then(|sample| Ok(serde_json::to_string(&sample)?));
@@ -120,7 +121,9 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
         .config(config)
         .without_daemons()
         .start()?;
-    let (holder, started_at, mut rivals) = (lab.node(HOLDER)?, Instant::now(), Vec::new());
+    let holder = lab.node(HOLDER)?;
+    let started_at = Instant::now();
+    let mut rivals = Vec::new();
     for node in lab.nodes() {
         if is_ours {
             node.start()?;
@@ -154,7 +157,8 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
             Ok(sum + Cost::of(pid.as_raw_pid())?)
         })
     };
-    let (before, began) = (cost()?, Instant::now());
+    let before = cost()?;
+    let began = Instant::now();
     holds_within(WINDOW, || false);
     let after = cost()?;
     sample.cpu = after.cpu_ns.saturating_sub(before.cpu_ns) as f64
@@ -169,7 +173,8 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
             "{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        (sample.status, sample.metrics) = (began.elapsed(), holder.metrics()?.len());
+        sample.status = began.elapsed();
+        sample.metrics = holder.metrics()?.len();
     }
 
     let client = lab.client(ClientPlan::of(TARGET))?;

@@ -112,7 +112,8 @@ impl Request {
                 "--scale-picture" => options.scale_picture = Some(value()?.into()),
                 "--smoke" => {
                     options.smoke = true;
-                    (options.runs, options.jobs) = (1, 1);
+                    options.runs = 1;
+                    options.jobs = 1;
                     options.faults = vec![Fault::PowerOff];
                     let names = ["expert-10ms", "none-2-10ms"];
                     options

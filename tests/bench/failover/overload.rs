@@ -35,11 +35,9 @@ impl Stalls {
             threads: Vec::new(),
         };
         for (number, machine) in (1..).zip(machines) {
-            let (network, stop, longest_us) = (
-                network_of(machine)?,
-                Arc::clone(&stalls.stop),
-                Arc::clone(&stalls.longest_us),
-            );
+            let network = network_of(machine)?;
+            let stop = Arc::clone(&stalls.stop);
+            let longest_us = Arc::clone(&stalls.longest_us);
             let mut random = (seed << 8 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             // True if the stalls are over.
             let mut wait = move |(least, most): (u64, u64)| {
@@ -54,7 +52,8 @@ impl Stalls {
                     .name("stalls".into())
                     .spawn(move || {
                         while !wait(RUNNING) {
-                            let (processes, began) = (processes_in(&network), Instant::now());
+                            let processes = processes_in(&network);
+                            let began = Instant::now();
                             send(&processes, Signal::STOP);
                             wait(STALLED);
                             send(&processes, Signal::CONT);
@@ -97,7 +96,8 @@ impl Quota {
     /// The root of the control groups with the CPU controller, version 1 or 2. `None` if this
     /// process can't add a group there.
     pub(crate) fn root() -> Option<&'static Path> {
-        let (first, second) = (Path::new("/sys/fs/cgroup/cpu"), Path::new("/sys/fs/cgroup"));
+        let first = Path::new("/sys/fs/cgroup/cpu");
+        let second = Path::new("/sys/fs/cgroup");
         let controllers =
             fs::read_to_string(second.join("cgroup.subtree_control")).unwrap_or_default();
         let root = if controllers.split_whitespace().any(|name| name == "cpu") {

@@ -114,7 +114,8 @@ impl Rival {
     pub(crate) fn power_off(&mut self, machine: &Machine) -> Result<(), LabError> {
         machine.remove_interface()?;
         self.life.end();
-        (self.keepalived_runs, self.haproxy_runs) = (false, false);
+        self.keepalived_runs = false;
+        self.haproxy_runs = false;
         Ok(())
     }
 

@@ -92,9 +92,11 @@ fn idle(stage: Stage, time: Duration) -> Result<Vec<Idle>, Box<dyn Error>> {
     let mut cluster = stage.leave();
     // Connections of the client have timed out by then.
     pause(Duration::from_secs(1));
-    let (began, before) = (Instant::now(), cluster.costs()?);
+    let began = Instant::now();
+    let before = cluster.costs()?;
     pause(time);
-    let (elapsed, after) = (began.elapsed().as_secs_f64(), cluster.costs()?);
+    let elapsed = began.elapsed().as_secs_f64();
+    let after = cluster.costs()?;
     let node = |(before, after): (crate::cost::Cost, crate::cost::Cost)| Idle {
         cpu_percent: 100.0 * after.cpu_ns.saturating_sub(before.cpu_ns) as f64 / 1e9 / elapsed,
         rss_mib: after.rss_kib as f64 / 1024.0,

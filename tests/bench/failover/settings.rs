@@ -37,8 +37,8 @@ pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<
             })
         }
         Kind::Expert => {
-            let (mut keepalived, mut haproxy) =
-                (expert(node, contender.interval), EXPERT_HAPROXY.to_owned());
+            let mut keepalived = expert(node, contender.interval);
+            let mut haproxy = EXPERT_HAPROXY.to_owned();
             if has_usual_checks(fault) {
                 haproxy = haproxy.replace(" 50ms", " 5s").replace(
                     "inter 100ms fastinter 20ms downinter 100ms fall 2",
@@ -62,7 +62,9 @@ pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<
 /// haproxy.
 fn expert(node: usize, interval: Duration) -> String {
     let state = if node == 0 { "MASTER" } else { "BACKUP" };
-    let (name, priority, seconds) = (node + 1, 254 - node, interval.as_secs_f64());
+    let name = node + 1;
+    let priority = 254 - node;
+    let seconds = interval.as_secs_f64();
     format!(
         "global_defs {{
     router_id ha{name}

@@ -50,7 +50,8 @@ const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 impl Stage {
     /// Starts the cluster. Returns when `ha1` holds the VIP and serves the client.
     pub(crate) fn start(sandbox: Sandbox, trial: &Trial) -> Result<Self, LabError> {
-        let (contender, target) = (&trial.contender, trial.contender.target());
+        let contender = &trial.contender;
+        let target = trial.contender.target();
         let cluster = Cluster::start(sandbox, contender, trial.fault)?;
         let arp_monitor = cluster.lab().arp_monitor(target.ip())?;
         let broadcasts = Broadcasts::open(cluster.lab().machine("monitor")?).map_err(|source| {

@@ -73,12 +73,14 @@ impl Course<'_> {
     /// Runs a batch.
     fn make(self, batch: &Batch) -> Self {
         let logs = self.options.logs.as_deref();
-        let (queue, shared) = (Mutex::new(batch.trials.iter()), Mutex::new(self));
+        let queue = Mutex::new(batch.trials.iter());
+        let shared = Mutex::new(self);
         // A function, so that the lock isn't held during the loop's body.
         let next = || locked(&queue).next();
         thread::scope(|scope| {
             for place in 0..batch.at_a_time.min(batch.trials.len()) {
-                let (next, shared) = (&next, &shared);
+                let next = &next;
+                let shared = &shared;
                 scope.spawn(move || {
                     pause(APART * place as u32);
                     while let Some(trial) = next() {
@@ -207,7 +209,8 @@ fn note(report: &mut Report, trial: &Trial, outcome: Result<Run, String>) {
         }
         Err(error) => {
             println!("{name}: broken: {error}");
-            let (fault, contender) = (trial.fault.name().into(), trial.contender.name.into());
+            let fault = trial.fault.name().into();
+            let contender = trial.contender.name.into();
             report.broken.push(Broken {
                 fault,
                 contender,
@@ -232,7 +235,8 @@ fn perform(trial: &Trial, logs: Option<&Path>) -> Result<Run, String> {
     let mut child = command.spawn().map_err(|e| e.to_string())?;
     drop(command);
     let listener = thread::spawn(move || {
-        let (mut output, mut heard) = (Vec::new(), heard);
+        let mut output = Vec::new();
+        let mut heard = heard;
         // Further output is read and dropped, because a full pipe would block the run.
         let _ = heard.by_ref().take(MOST_OUTPUT).read_to_end(&mut output);
         let _ = io::copy(&mut heard, &mut io::sink());

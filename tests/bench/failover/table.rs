@@ -108,7 +108,8 @@ impl<'a> Row<'a> {
                 breaches.push(format!("{what} {} > {}", short(value), short(limit)));
             }
         };
-        let (gap, noise) = (self.spread(|phase| phase.gap_ms), self.noise);
+        let gap = self.spread(|phase| phase.gap_ms);
+        let noise = self.noise;
         check(
             "median gap",
             gap.median,

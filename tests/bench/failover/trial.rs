@@ -271,8 +271,10 @@ impl Trial {
 
     /// The arguments of the run's process.
     pub(crate) fn words(&self) -> [String; 6] {
-        let (number, longest) = (self.number.to_string(), self.longest.as_secs().to_string());
-        let (before, after) = (self.turn.before.to_string(), self.turn.after.to_string());
+        let number = self.number.to_string();
+        let longest = self.longest.as_secs().to_string();
+        let before = self.turn.before.to_string();
+        let after = self.turn.after.to_string();
         [
             self.fault.name().into(),
             self.contender.name.into(),

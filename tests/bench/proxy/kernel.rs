@@ -98,7 +98,9 @@ fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
 /// Starts backends, haproxy and the nodes. They end with the sandbox.
 fn start(lab: &Lab) -> Result<Vec<Generator>> {
     // haproxy has a machine without firewall rules, which would slow it down.
-    let (server, proxy, ha1) = (lab.machine("web1")?, lab.machine("web2")?, lab.node("ha1")?);
+    let server = lab.machine("web1")?;
+    let proxy = lab.machine("web2")?;
+    let ha1 = lab.node("ha1")?;
     let mut config = fs::read_to_string(ha1.config())?;
     let mut haproxy = format!(
         "global\n nbthread {GENERATORS}\n maxconn 400\n\
@@ -173,11 +175,13 @@ fn sample(
         load.open(job, targets[contender], CLIENTS)?;
         load.run(Until::Over(window / 4))
     })?;
-    let (began, (_, unused_before)) = (Instant::now(), unused_time()?);
+    let began = Instant::now();
+    let (_, unused_before) = unused_time()?;
     let seen = run_all(lab, generators, |generator| {
         generator.load.run(Until::Over(window))
     })?;
-    let (seconds, (cores, unused)) = (began.elapsed().as_secs_f64(), unused_time()?);
+    let seconds = began.elapsed().as_secs_f64();
+    let (cores, unused) = unused_time()?;
     run_all(lab, generators, |generator| generator.load.close())?;
     let count = seen.iter().map(|seen| seen.count).sum::<u64>() as f64;
     ensure!(count > 0.0, "{} answers nothing", CONTENDERS[contender]);
@@ -193,7 +197,8 @@ fn run_all<T: Send>(
     generators: &mut [Generator],
     work: impl Fn(&mut Generator) -> Result<T> + Sync,
 ) -> Result<Vec<T>> {
-    let (client, work) = (&lab.machine("client")?.namespace(), &work);
+    let client = &lab.machine("client")?.namespace();
+    let work = &work;
     thread::scope(|scope| {
         let threads: Vec<_> = generators
             .iter_mut()

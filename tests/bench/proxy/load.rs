@@ -478,7 +478,8 @@ impl Load {
             return Ok(());
         };
         if self.running && self.job == Job::Connections {
-            let (took, received) = (end.started.elapsed(), end.received);
+            let took = end.started.elapsed();
+            let received = end.received;
             self.drop_end(index);
             if received == ANSWER {
                 self.seen.add_exchange(took);

@@ -125,7 +125,8 @@ fn sample(lab: &Lab, file: &str, window: Duration) -> Result<Vec<f64>> {
         .map(|node| Ok(Family::of(node.launcher()?.as_raw_pid().unsigned_abs())));
     let families = launchers.collect::<Result<Vec<_>>>()?;
     let cpu = || families.iter().map(Family::cpu).collect::<Result<Vec<_>>>();
-    let (began, before) = (Instant::now(), cpu()?);
+    let began = Instant::now();
+    let before = cpu()?;
     holds_within(window, || false);
     let used = cpu()?
         .into_iter()

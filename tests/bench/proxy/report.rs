@@ -283,7 +283,8 @@ impl Report {
             ),
             Job::Idle => {
                 let memory = ratio(|s| s.memory);
-                let (rate, cpu) = (middle(|s| s.memory) / 1e3, middle(|s| s.cpu) * 1e2);
+                let rate = middle(|s| s.memory) / 1e3;
+                let cpu = middle(|s| s.cpu) * 1e2;
                 let _ = writeln!(
                     out,
                     "| {} | {} | {rate:.2} kB each | {memory} | {cpu:.2} % | – | – | – | – | – | – | – |",
@@ -345,9 +346,7 @@ impl Report {
 
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
-    let (low, high) = (
-        values.get(values.len().checked_sub(1)? / 2)?,
-        values.get(values.len() / 2)?,
-    );
+    let low = values.get(values.len().checked_sub(1)? / 2)?;
+    let high = values.get(values.len() / 2)?;
     Some(f64::midpoint(*low, *high))
 }

@@ -38,7 +38,8 @@ impl Quotas {
     /// Works with both versions of control groups. In version 2 the root's `cgroup.subtree_control`
     /// has to have `cpu`.
     fn create() -> io::Result<Self> {
-        let (mut quotas, (quota, period)) = (Self(Vec::new()), QUOTA);
+        let mut quotas = Self(Vec::new());
+        let (quota, period) = QUOTA;
         let is_version_1 = fs::exists("/sys/fs/cgroup/cpu/tasks")?;
         for node in 0..NODES {
             let root = if is_version_1 {
@@ -66,7 +67,8 @@ impl Quotas {
     /// Only the workers get the quota. The node's control loop has a real-time priority, which such
     /// a group refuses.
     fn limit(&self, index: usize, node: &Node) -> Result<()> {
-        let (group, daemon) = (&self.0[index], node.daemon()?.as_raw_nonzero());
+        let group = &self.0[index];
+        let daemon = node.daemon()?.as_raw_nonzero();
         let mut members = group.join("tasks");
         if !members.exists() {
             fs::write("/sys/fs/cgroup/cgroup.procs", daemon.to_string())?;
@@ -131,10 +133,8 @@ fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -
     let mut costs = Vec::new();
     for _ in 0..rounds {
         let (_, proxying) = requests(&lab, &mut load, window)?;
-        let (spread, kept) = (
-            send_datagrams(&lab, PORT, window)?,
-            send_datagrams(&lab, OTHER_PORT, window)?,
-        );
+        let spread = send_datagrams(&lab, PORT, window)?;
+        let kept = send_datagrams(&lab, OTHER_PORT, window)?;
         // The holder's own share is not sent on.
         costs.push([
             proxying,
@@ -260,7 +260,8 @@ fn requests(lab: &Lab, load: &mut Load, window: Duration) -> Result<(f64, f64)> 
     let mut work = || -> Result<_> {
         load.open(Job::Requests, (*TARGET.ip(), PORT).into(), CLIENTS)?;
         load.run(Until::Over(window / 4))?;
-        let (before, seen) = (cpu()?, load.run(Until::Over(window))?);
+        let before = cpu()?;
+        let seen = load.run(Until::Over(window))?;
         let used = cpu()?.saturating_sub(before);
         load.close()?;
         ensure!(seen.count > 0, "nothing was answered");
@@ -282,7 +283,8 @@ fn send_datagrams(lab: &Lab, port: u16, window: Duration) -> Result<f64> {
         .machine("client")?
         .namespace()
         .within(|| (0..500).map(open).collect())?;
-    let (began, mut count) = (own_cpu(), 0);
+    let began = own_cpu();
+    let mut count = 0;
     while own_cpu().saturating_sub(began) < window / 2 {
         for socket in &sockets {
             socket.send(&[0; REQUEST]).context("send a datagram")?;

@@ -140,7 +140,8 @@ impl Load {
     /// Sends queries until `is_enough`, and waits for the last replies. Fails if a query or a reply
     /// is lost.
     fn run(&mut self, is_enough: impl Fn(&Seen) -> bool) -> Result<Seen> {
-        let (began, cpu) = (Instant::now(), own_cpu());
+        let began = Instant::now();
+        let cpu = own_cpu();
         let mut seen = Seen::default();
         let mut reply = [0; REPLY];
         (0..self.mode.clients).try_for_each(|client| self.send_query(client))?;

@@ -61,7 +61,8 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     let Some(cluster) = Cluster::prepare(sandbox, nodes, speaker, mtu, "active = 'all'")? else {
         return Ok(());
     };
-    let (lab, all) = (&cluster.lab, (1..=nodes).collect::<Vec<_>>());
+    let lab = &cluster.lab;
+    let all = (1..=nodes).collect::<Vec<_>>();
     let without = |gone: usize| (1..=nodes).filter(|node| *node != gone).collect::<Vec<_>>();
     lab.nodes()[..nodes - 1].iter().try_for_each(Node::start)?;
     cluster.await_shares(&without(nodes))?;
@@ -421,7 +422,9 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
         return Ok(());
     };
-    let (lab, ha1, ha2) = (&cluster.lab, cluster.node(1), cluster.node(2));
+    let lab = &cluster.lab;
+    let ha1 = cluster.node(1);
+    let ha2 = cluster.node(2);
     cluster.await_well()?;
     ha2.command()
         .args(["doctor", "--node", "ha2", "--config"])
@@ -571,10 +574,8 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
     let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
         return Ok(());
     };
-    let (open, first) = (
-        cluster.connect(20)?,
-        config(3, cluster.vip, true, "active = 'all'"),
-    );
+    let open = cluster.connect(20)?;
+    let first = config(3, cluster.vip, true, "active = 'all'");
     let reload = |text: &str| -> Outcome {
         cluster
             .lab

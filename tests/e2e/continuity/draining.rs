@@ -92,7 +92,8 @@ fn assert_all_survive(sessions: Sessions) {
 
 fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let first = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
     scene.lab.wait_for("ha1 to count them", PATIENCE, || {
@@ -263,7 +264,8 @@ fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(
 
 fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let sessions = [scene.lab.sessions(CONNECTIONS)?];
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.moves_to("ha1", |_| ha2.power_off())?;
@@ -385,12 +387,14 @@ fn move_under_load(mut scene: Scene) -> Outcome {
         interval: Duration::from_millis(2),
         ..ClientPlan::of(TARGET)
     })?;
-    let (began, repeated_before) = (Instant::now(), count_repeated_packets(&scene)?);
+    let began = Instant::now();
+    let repeated_before = count_repeated_packets(&scene)?;
     for next in ["ha2", "ha1"].repeat(50) {
         scene.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     scene.client.finish();
-    let (tally, exchanges) = (scene.client.total(), scene.client.exchanges(began));
+    let tally = scene.client.total();
+    let exchanges = scene.client.exchanges(began);
     let longest = exchanges
         .iter()
         .map(|exchange| exchange.ended - exchange.started)

@@ -126,10 +126,8 @@ impl Service<'_> {
     /// a connection whose last byte was `?` it answers again; after `!` it keeps the connection
     /// open.
     fn start_backend(&self, number: u8) -> Outcome {
-        let (space, address) = (
-            self.lab.machine(&format!("web{number}"))?.namespace(),
-            (Ipv4Addr::UNSPECIFIED, self.port),
-        );
+        let space = self.lab.machine(&format!("web{number}"))?.namespace();
+        let address = (Ipv4Addr::UNSPECIFIED, self.port);
         let (socket, listener) =
             space.within(|| Ok((UdpSocket::bind(address)?, TcpListener::bind(address)?)))?;
         thread::spawn(move || {
@@ -305,7 +303,8 @@ fn half_closed(service: &Service<'_>) -> Outcome {
     service.start_backend(1)?;
     service.configure("timeout = { client = '2s', server = '2s' }", &[1])?;
     service.await_backend(1, 1)?;
-    let (mut answered, mut rest) = (service.connect(b'?')?.0, Vec::new());
+    let mut answered = service.connect(b'?')?.0;
+    let mut rest = Vec::new();
     answered.shutdown(Shutdown::Write)?;
     answered.read_to_end(&mut rest)?;
     assert_eq!(rest, [1]);
@@ -369,7 +368,8 @@ fn moved_sessions(service: &Service<'_>) -> Outcome {
 
 fn late_answer(service: &Service<'_>) -> Outcome {
     let options = format!("{UDP}\ncheck = {{ type = 'none' }}");
-    let (web1, port) = (service.lab.machine("web1")?.namespace(), service.port);
+    let web1 = service.lab.machine("web1")?.namespace();
+    let port = service.port;
     let server = web1.within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
     server.set_read_timeout(Some(REPEAT))?;
     service.start_backend(2)?;

@@ -176,7 +176,9 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         node.start()?;
     }
     let scene = Scene::watch(lab)?;
-    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     share_hosts(lab)?;
     let mut all = vec![SessionProcess::start(lab, count)?];
     await_copies(lab, "ha2", count)?;
@@ -279,7 +281,9 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
 fn busy_connections_use_a_flowtable_and_continue_on_another_node(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
     scene.client.finish();
-    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let doctor = ha1
         .command()
         .args(["doctor", "--node", "ha1", "--config"])
@@ -350,7 +354,8 @@ fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(
 /// A new holder can get a copy late. Until then it has to drop the backend's packets.
 fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
-    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     let drained = Instant::now();
     lab.wait_for("web2 to get all connections", PATIENCE, || {
@@ -388,7 +393,8 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     })?;
     scene.client.finish();
     let tally = scene.client.total();
-    let (one, two) = (tally.answers["web1"], tally.answers["web2"]);
+    let one = tally.answers["web1"];
+    let two = tally.answers["web2"];
     assert!(one.abs_diff(two) <= 1, "{tally:?}");
     let ha1 = scene.node("ha1")?;
     let counted = || {
@@ -534,13 +540,15 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
 ) -> Outcome {
     let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Proxied))?;
     scene.client.finish();
-    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
     // Without a firewall the kernel tracks no connections, until the forwarder adds its rules.
     ha1.machine()
         .command("nft")
         .arg("delete table inet firewall")
         .succeed()?;
-    let (sessions, proxied) = (lab.sessions(CONNECTIONS)?, file(ha1)?);
+    let sessions = lab.sessions(CONNECTIONS)?;
+    let proxied = file(ha1)?;
     let service = "[[service]]\nname = 'kernel'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
     for (config, has_rules) in [(format!("{proxied}{service}"), true), (proxied, false)] {
@@ -576,7 +584,8 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
     let scene =
         Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
-    let (web1, client) = (scene.lab.machine("web1")?, scene.lab.machine("client")?);
+    let web1 = scene.lab.machine("web1")?;
+    let client = scene.lab.machine("client")?;
     // A reset does not end TIME_WAIT then.
     host::set(web1, "ipv4/tcp_rfc1337", "1")?;
     let listener = web1
@@ -724,7 +733,8 @@ fn a_new_forwarder_prefers_the_copies_to_the_kernels_guesses(sandbox: Sandbox) -
             (Ipv4Addr::UNSPECIFIED, 20_000).into(),
         )
     };
-    let (first, mut second) = (connect("client")?, connect("web2")?);
+    let first = connect("client")?;
+    let mut second = connect("web2")?;
     await_copies(&scene.lab, "ha2", 2)?;
     let forwarder = flush_unnoticed(&scene.lab, scene.node("ha1")?)?;
     // The backend's answer to the first segment completes the wrong entry.
@@ -754,7 +764,8 @@ fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox
         return Ok(());
     }
     let scene = start(sandbox, 2)?;
-    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(CONNECTIONS)?);
+    let ha1 = scene.node("ha1")?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
     let forwarder = *ha1
         .processes("forwarder")
@@ -790,7 +801,9 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
         return Ok(());
     }
     let scene = start_with_echo(sandbox)?;
-    let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let client = scene.lab.machine("client")?;
     let open = |host: u8,
                 ports: Range<u16>,
                 connect: Connect|
@@ -815,10 +828,8 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
         socket.shutdown(Shutdown::Both).or(Ok(()))
     };
     // The connections of the second client get other source ports.
-    let (first, second) = (
-        open(151, 20_000..20_030, waits)?,
-        open(152, 20_000..20_010, waits)?,
-    );
+    let first = open(151, 20_000..20_030, waits)?;
+    let second = open(152, 20_000..20_010, waits)?;
     await_copies(lab, "ha2", first.len() + second.len())?;
     let forwarder = flush_unnoticed(lab, ha1)?;
     second

@@ -130,9 +130,10 @@ impl Cluster {
     /// Opens four connections from a machine: over both IP versions to both programs. The node with
     /// this number has to get them.
     fn connect(&self, from: &str, node: usize) -> Result<Vec<Connection>, Box<dyn Error>> {
-        let (from, [on_all, on_ipv4, on_ipv6]) =
-            (self.lab.machine(from)?, &self.listeners[node - 1]);
-        let (ipv4, ipv6) = (IpAddr::from(VIP), IpAddr::from(TARGET_IPV6));
+        let from = self.lab.machine(from)?;
+        let [on_all, on_ipv4, on_ipv6] = &self.listeners[node - 1];
+        let ipv4 = IpAddr::from(VIP);
+        let ipv6 = IpAddr::from(TARGET_IPV6);
         let targets = [
             (ipv4, on_all),
             (ipv6, on_all),
@@ -301,7 +302,8 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
     sandbox: Sandbox,
 ) -> Outcome {
     let cluster = Cluster::start(sandbox, 2, "")?;
-    let (ha1, ha2) = (cluster.lab.node("ha1")?, cluster.lab.node("ha2")?);
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
     let await_takeover = || {
         cluster
             .lab
@@ -349,7 +351,8 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
 }
 
 fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> Outcome {
-    let (client, other) = ("192.168.56.100", "192.168.56.11");
+    let client = "192.168.56.100";
+    let other = "192.168.56.11";
     let cluster = Cluster::start(
         sandbox,
         2,

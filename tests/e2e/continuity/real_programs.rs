@@ -144,7 +144,8 @@ const READY_FOR_QUERY: &[u8] = b"Z\0\0\0\x05I";
 /// Sends a request, and reads until the data end with `end`.
 fn exchange(stream: &mut TcpStream, request: &[u8], end: &[u8]) -> io::Result<()> {
     stream.write_all(request)?;
-    let (mut received, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+    let mut received = Vec::new();
+    let mut buffer = vec![0; 1 << 16];
     while !received.ends_with(end) {
         match stream.read(&mut buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -169,16 +170,15 @@ fn count_lost(
             .map(|kind| Ok((kind, kind.connect()?)))
             .collect::<io::Result<Vec<_>>>()
     };
-    let (streams, is_over) = (
-        lab.machine("client")?.namespace().within(connect)?,
-        &AtomicBool::new(false),
-    );
+    let streams = lab.machine("client")?.namespace().within(connect)?;
+    let is_over = &AtomicBool::new(false);
     let all = streams.len();
     let errors: Vec<io::Error> = thread::scope(|scope| {
         let users = streams
             .into_iter()
             .map(|(kind, stream)| scope.spawn(move || kind.keep_using(stream, is_over)));
-        let (users, result) = (users.collect::<Vec<_>>(), event());
+        let users = users.collect::<Vec<_>>();
+        let result = event();
         is_over.store(true, Ordering::Relaxed);
         result.map(|()| {
             users
@@ -200,7 +200,8 @@ fn count_lost(
 }
 
 fn start_servers(lab: &Lab, node: &Node) -> Outcome {
-    let (machine, folder) = (node.machine(), node.machine().run_folder());
+    let machine = node.machine();
+    let folder = node.machine().run_folder();
     host::prepare(node)?;
     host::open(
         node,
@@ -217,10 +218,8 @@ fn start_servers(lab: &Lab, node: &Node) -> Outcome {
         &log("nginx"),
     )?;
 
-    let (data, programs) = (
-        folder.join("postgres"),
-        postgres_programs().ok_or("no PostgreSQL")?,
-    );
+    let data = folder.join("postgres");
+    let programs = postgres_programs().ok_or("no PostgreSQL")?;
     fs::create_dir(&data)?;
     Command::new("chown").arg("postgres").arg(&data).succeed()?;
     let postgres = |name: &str| {
@@ -294,7 +293,9 @@ fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox
         .program(INSTALLED)
         .config(ConfigSource::Text(CONFIG.into()));
     let lab = &builder.without_daemons().start()?;
-    let (ha1, ha2, arp_monitor) = (lab.node("ha1")?, lab.node("ha2")?, lab.arp_monitor(VIP)?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
+    let arp_monitor = lab.arp_monitor(VIP)?;
     lab.nodes()
         .iter()
         .try_for_each(|node| start_servers(lab, node))?;

@@ -231,11 +231,10 @@ fn fill_table(machine: &Machine) -> Outcome {
     };
     // The kernel makes room by removing entries without answers, so these have the status
     // "assured". They last 40 s.
-    let (first, server) = (Ipv4Addr::new(100, 64, 0, 0), Ipv4Addr::new(198, 51, 100, 1));
-    let (status, timeout) = (
-        attribute(3, &14_u32.to_be_bytes()),
-        attribute(7, &40_u32.to_be_bytes()),
-    );
+    let first = Ipv4Addr::new(100, 64, 0, 0);
+    let server = Ipv4Addr::new(198, 51, 100, 1);
+    let status = attribute(3, &14_u32.to_be_bytes());
+    let timeout = attribute(7, &40_u32.to_be_bytes());
     let body = [
         vec![2, 0, 0, 0],
         tuple(1, first, server),

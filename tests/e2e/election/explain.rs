@@ -34,7 +34,8 @@ fn await_reason(lab: &Lab, node: &Node, words: &[&str]) -> Outcome {
 
 fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     for node in [ha1, ha2] {
         await_reason(
             &scene.lab,
@@ -73,7 +74,8 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
 
 fn a_forecast_comes_true(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     for node in [ha1, ha2] {
         for (changes, holder) in [
             ("ha2 down", "ha1"),

@@ -41,7 +41,8 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     let sinks: Vec<_> = (0..STREAMS)
         .map(|_| {
             let stream = space.within(|| TcpStream::connect((VIP, PORT)))?;
-            let (received, ending) = (Arc::clone(&received), Arc::clone(&ending));
+            let received = Arc::clone(&received);
+            let ending = Arc::clone(&ending);
             Ok(std::thread::spawn(move || sink(stream, &received, &ending)))
         })
         .collect::<io::Result<_>>()?;

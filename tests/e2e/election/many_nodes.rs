@@ -61,7 +61,8 @@ fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
     lab.wait_for("the time of measurement to pass", MEASURED * 2, || {
         since.elapsed() >= MEASURED
     })?;
-    let (after, elapsed) = (costs(&lab)?, since.elapsed().as_secs_f64());
+    let after = costs(&lab)?;
+    let elapsed = since.elapsed().as_secs_f64();
     let mut by_node: BTreeMap<&str, f64> = BTreeMap::new();
     let mut by_thread: BTreeMap<&str, f64> = BTreeMap::new();
     for ((node, thread), spent) in &after {

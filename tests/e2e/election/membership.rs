@@ -86,10 +86,8 @@ fn drop_gossip(node: &Node) -> Result<(), LabError> {
 }
 
 fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {
-    let (one, two) = (
-        file(&[SEED], "500ms", ""),
-        file(&[SEED, "192.168.56.23"], "500ms", ""),
-    );
+    let one = file(&[SEED], "500ms", "");
+    let two = file(&[SEED, "192.168.56.23"], "500ms", "");
     let mut texts = vec![one; 3];
     texts.push(two);
     let builder = by_one_seed(sandbox, 4).config(ConfigSource::Texts(texts));
@@ -139,7 +137,8 @@ fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
     for node in lab.nodes() {
         drop_gossip(node)?;
     }
-    let (nodes, arp_monitor) = (lab.nodes(), lab.arp_monitor(VIP)?);
+    let nodes = lab.nodes();
+    let arp_monitor = lab.arp_monitor(VIP)?;
     for _round in 0..3 {
         nodes.iter().try_for_each(Node::start)?;
         await_all(&lab, nodes)?;
@@ -162,14 +161,16 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
     }
     for node in first_three {
         // No message for several intervals after the rule was added.
-        let (mut before, mut still) = (f64::NAN, Instant::now());
+        let mut before = f64::NAN;
+        let mut still = Instant::now();
         scene.lab.wait_for(
             &format!("gossip to die on {}", node.name()),
             PATIENCE,
             || {
                 let now = gossip_heard(node).unwrap_or(f64::NAN);
                 if now.to_bits() != before.to_bits() {
-                    (before, still) = (now, Instant::now());
+                    before = now;
+                    still = Instant::now();
                 }
                 still.elapsed() > Duration::from_secs(2)
             },
@@ -296,7 +297,8 @@ fn a_stopped_node_has_left_and_is_not_dead(sandbox: Sandbox) -> Outcome {
 
 fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcome {
     let scene = start_first(3, by_one_seed(sandbox, 4))?;
-    let (older, younger) = (scene.node("ha3")?, scene.node("ha4")?);
+    let older = scene.node("ha3")?;
+    let younger = scene.node("ha4")?;
     let before = older.daemon()?;
     younger.start_with(|command| {
         command

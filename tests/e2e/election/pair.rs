@@ -23,7 +23,8 @@ pub(super) const TESTS: &[Test] = &[
 
 fn the_first_node_holds_the_vip_at_priority_103(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let vip = &ha1.status()?["vips"][0];
     assert_eq!(
         (&vip["state"], &vip["holder"]),
@@ -187,7 +188,8 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
 
 fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     for node in [ha1, ha2] {
         scene
             .lab
@@ -265,7 +267,8 @@ fn every_metric_is_there_from_the_start(sandbox: Sandbox) -> Outcome {
 fn shows(line: &str, series: &str) -> bool {
     let parts =
         |text: &str| -> Vec<String> { text.split(['{', ',', '}']).map(str::to_owned).collect() };
-    let (has, wanted) = (parts(line), parts(series));
+    let has = parts(line);
+    let wanted = parts(series);
     line.starts_with(&wanted[0])
         && wanted
             .iter()

@@ -297,7 +297,8 @@ fn an_old_holder_with_open_connections_checks_the_new_one(sandbox: Sandbox) -> O
 
 fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    let (began, interval) = (Instant::now(), Duration::from_millis(400));
+    let began = Instant::now();
+    let interval = Duration::from_millis(400);
     let mut client = lab.client(ClientPlan {
         target: (VIP, 81).into(),
         interval,

@@ -136,7 +136,8 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
 
 fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "witness = [\"ha3\"]\n")?;
-    let (ha1, ha3) = (scene.node("ha1")?, scene.node("ha3")?);
+    let ha1 = scene.node("ha1")?;
+    let ha3 = scene.node("ha3")?;
     let status = ha3.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
     assert_eq!(status["services"], serde_json::json!([]), "{status}");
@@ -177,7 +178,8 @@ fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
     let line = |timeout| format!("hang_timeout = \"{timeout}\"\n");
     let scene = start(sandbox, &line("250ms"))?;
     let ha1 = scene.node("ha1")?;
-    let (original, term) = (reload::file(ha1)?, reload::term(ha1)?);
+    let original = reload::file(ha1)?;
+    let term = reload::term(ha1)?;
     for order in [
         ["ha1", "ha2", "ha3"],
         ["ha3", "ha2", "ha1"],

@@ -301,7 +301,8 @@ impl Step {
             (random.pick(&actions), random.pick(&[0, 0, 1, 1, 2]))
         };
         let first = pick(&[Kind::Command, Kind::Leading, Kind::Restart]);
-        let (command, mut fault) = (pick(&[Kind::Command]), pick(&[Kind::Fault]));
+        let command = pick(&[Kind::Command]);
+        let mut fault = pick(&[Kind::Fault]);
         if first.0.1 == Kind::Restart {
             fault.1 = first.1;
         }
@@ -490,7 +491,8 @@ impl<'a> Cluster<'a> {
 
     /// Starts a client for each service on each VIP. Their time limit allows a repeated SYN.
     fn start_clients(&self) -> Result<BTreeMap<SocketAddr, Client>, LabError> {
-        let (interval, timeout) = (Duration::from_millis(50), Duration::from_millis(2500));
+        let interval = Duration::from_millis(50);
+        let timeout = Duration::from_millis(2500);
         let targets = [PROXY_REQUESTS, KERNEL_REQUESTS]
             .into_iter()
             .flat_map(on_both_vips);
@@ -716,10 +718,8 @@ fn on_both_vips(port: u16) -> [SocketAddr; 2] {
 /// Starts the local program of a node, unless it runs. Like the services, it ends a connection that
 /// is silent for 4 s.
 fn start_local_program(lab: &Lab, node: &Node) -> Outcome {
-    let (machine, listen) = (
-        node.machine(),
-        format!("TCP-LISTEN:{LOCAL_SESSIONS},fork,reuseaddr"),
-    );
+    let machine = node.machine();
+    let listen = format!("TCP-LISTEN:{LOCAL_SESSIONS},fork,reuseaddr");
     let listens = || {
         machine
             .namespace()

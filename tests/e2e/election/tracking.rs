@@ -64,7 +64,8 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
     for node in scene.lab.nodes() {
         node.machine().add_interface("eth2")?;
     }
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     for (weight, without_link) in [(-10, 91), (0, 0)] {
         fs::write(ha1.config(), text(weight))?;
         ha1.reload()?;

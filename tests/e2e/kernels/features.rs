@@ -65,7 +65,8 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
     doctor
         .args(["doctor", "--node", "ha1", "--config"])
         .arg(ha1.config());
-    let (doctor, log) = (doctor.exit_with(&[0, 1])?, ha1.log_text());
+    let doctor = doctor.exit_with(&[0, 1])?;
+    let log = ha1.log_text();
     for (feature, is_present, cost) in [
         ("the egress hook", accepts(EGRESS_HOOK)?, "no fence"),
         (
@@ -123,7 +124,8 @@ fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(
         return Ok(());
     }
     let (scene, stream) = connect(sandbox)?;
-    let (lab, ha1) = (&scene.lab, scene.lab.machine("ha1")?);
+    let lab = &scene.lab;
+    let ha1 = scene.lab.machine("ha1")?;
     let port = stream.local_addr()?.port().to_string();
     let entry = || {
         let filter = [

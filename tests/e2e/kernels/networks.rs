@@ -117,7 +117,8 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     run(bonded, &format!("{VLAN_ON_BOND}{ADDRESSES}"))?;
     run(lab.machine("ha2")?, &format!("{BRIDGE}{ADDRESSES}"))?;
     let (scene, sessions) = start(lab)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let has_active_slave = |name: &str| {
         let bond = run(ha1.machine(), "ip -details link show bond0").expect("ip works");
         bond.contains(&format!("active_slave {name}"))
@@ -202,7 +203,8 @@ fn a_vip_in_a_vrf_is_refused_by_the_start_and_by_doctor(sandbox: Sandbox) -> Out
     let Some(lab) = prepare(sandbox, ConfigSource::Default, ("VRFs", vrf))? else {
         return Ok(());
     };
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     run(
         ha1.machine(),
         &format!("{vrf}; ip link set eth1 master blue"),

@@ -213,7 +213,8 @@ fn a_killed_lab_leaves_nothing() -> Outcome {
 }
 
 fn two_labs_run_side_by_side() -> Outcome {
-    let (one, other) = (Running::start()?, Running::start()?);
+    let one = Running::start()?;
+    let other = Running::start()?;
     kill_process(one.outer_pid(), Signal::TERM)?;
     one.assert_gone();
     assert!(other.processes().len() >= 3, "the other lab went too");

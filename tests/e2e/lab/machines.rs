@@ -61,7 +61,8 @@ fn two_machines_reach_each_other(sandbox: Sandbox) -> Outcome {
 
 fn an_unplugged_machine_has_no_carrier(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, web1) = (lab.machine("ha1")?, lab.machine("web1")?);
+    let ha1 = lab.machine("ha1")?;
+    let web1 = lab.machine("web1")?;
     lab.wait_for("a carrier", PATIENCE, || {
         ha1.carrier().is_ok_and(|carrier| carrier)
     })?;
@@ -77,11 +78,9 @@ fn an_unplugged_machine_has_no_carrier(sandbox: Sandbox) -> Outcome {
 
 fn a_cut_is_silent_and_one_sided(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, ha2, web1) = (
-        lab.machine("ha1")?,
-        lab.machine("ha2")?,
-        lab.machine("web1")?,
-    );
+    let ha1 = lab.machine("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web1 = lab.machine("web1")?;
     reach(&lab, ha1, web1)?;
     lab.cut("ha1", "web1")?;
     assert_eq!(refusal(ha1, web1), Some(io::ErrorKind::TimedOut));
@@ -93,11 +92,9 @@ fn a_cut_is_silent_and_one_sided(sandbox: Sandbox) -> Outcome {
 
 fn a_refused_machine_is_unreachable_at_once(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, ha2, web1) = (
-        lab.machine("ha1")?,
-        lab.machine("ha2")?,
-        lab.machine("web1")?,
-    );
+    let ha1 = lab.machine("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web1 = lab.machine("web1")?;
     ha1.reject_packets_to(web1)?;
     assert_eq!(refusal(ha1, web1), Some(io::ErrorKind::HostUnreachable));
     reach(&lab, ha2, web1)?;
@@ -108,11 +105,9 @@ fn a_refused_machine_is_unreachable_at_once(sandbox: Sandbox) -> Outcome {
 
 fn isolated_machines_reach_all_but_each_other(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, web1, web2) = (
-        lab.machine("ha1")?,
-        lab.machine("web1")?,
-        lab.machine("web2")?,
-    );
+    let ha1 = lab.machine("ha1")?;
+    let web1 = lab.machine("web1")?;
+    let web2 = lab.machine("web2")?;
     ha1.isolate(true)?;
     web1.isolate(true)?;
     assert!(connect(ha1, web1).is_err());
@@ -239,7 +234,8 @@ fn the_client_measures_the_gap_of_a_pulled_cable(sandbox: Sandbox) -> Outcome {
 
 fn a_machine_boots_with_an_empty_run_folder(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, vip) = (lab.node("ha1")?, *chinthe_lab::TARGET.ip());
+    let ha1 = lab.node("ha1")?;
+    let vip = *chinthe_lab::TARGET.ip();
     let arp_monitor = lab.arp_monitor(vip)?;
     ha1.machine().add_address(vip, 32)?;
     std::fs::write(ha1.machine().run_folder().join("stale"), "")?;

@@ -113,7 +113,8 @@ fn with_old_pair(
                 .fold(text.to_owned(), |text, (from, to)| text.replace(from, to)),
         )
     };
-    let (keepalived, haproxy) = (KEEPALIVED.map(change), [change(("haproxy.cfg", HAPROXY))]);
+    let keepalived = KEEPALIVED.map(change);
+    let haproxy = [change(("haproxy.cfg", HAPROXY))];
     let (_, text) = change((
         "",
         &import(&keepalived, &haproxy, "ha1")?
@@ -358,7 +359,8 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
 /// It can cross chinthe's first advertisement. The BACKUP then expects the next one after
 /// keepalived's interval (RFC 9568 section 6.4.2).
 fn send_last_advertisement_of_ha1(scene: &Scene) -> Outcome {
-    let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
+    let ha1 = scene.lab.machine("ha1")?;
+    let ha2 = scene.lab.machine("ha2")?;
     let advertisement = Advertisement {
         version: 3,
         vrid: 101,

@@ -52,7 +52,8 @@ const SCRIPTS: [(&str, &str); 6] = [
 /// Starts chinthe on `ha1` and haproxy on `ha2` with one service per backend. Their ports begin
 /// at 8001.
 fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy), Box<dyn Error>> {
-    let (interval, interval_down) = (INTERVAL.as_millis(), INTERVAL_DOWN.as_millis());
+    let interval = INTERVAL.as_millis();
+    let interval_down = INTERVAL_DOWN.as_millis();
     let mut chinthe =
         "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n"
             .to_owned();
@@ -141,7 +142,8 @@ impl Haproxy {
                 .position(|title| *title == name)
                 .ok_or(io::ErrorKind::InvalidData)
         };
-        let (status, result) = (column("status")?, column("check_status")?);
+        let status = column("status")?;
+        let result = column("check_status")?;
         let checked = rows.filter(|row| row.get(1) == Some(&"b") && !row[result].ends_with("INI"));
         Ok(checked
             .map(|row| (row[0].to_owned(), row[status].to_owned()))
@@ -250,7 +252,9 @@ fn answers_have_the_same_effect_after_the_same_checks(sandbox: Sandbox) -> Outco
         return Ok(());
     }
     let (lab, haproxy) = start(sandbox, &SCRIPTS.map(|(name, _)| name), "http")?;
-    let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web = lab.machine("web1")?;
     let mut actors = Vec::new();
     for ((name, script), port) in SCRIPTS.iter().zip(8001..) {
         actors.push((*name, *script, Actor::start(web, port, script)?));
@@ -293,7 +297,9 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "tcp")?;
-    let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web = lab.machine("web1")?;
     let listen = || {
         web.namespace()
             .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)))
@@ -303,7 +309,8 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
     ha1.start()?;
     // Waits until both have noticed the change. Returns how long each of them took.
     let wait = |is_up: bool| -> Result<[Duration; 2], LabError> {
-        let (began, mut noticed) = (Instant::now(), [None; 2]);
+        let began = Instant::now();
+        let mut noticed = [None; 2];
         lab.wait_for(&format!("the backend to be up: {is_up}"), PATIENCE, || {
             let states = [
                 states(ha1).unwrap_or_default(),
@@ -358,13 +365,16 @@ fn agents_have_the_same_effect(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "agent")?;
-    let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web = lab.machine("web1")?;
     let listen = |port| {
         web.namespace()
             .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
     };
     let _backend = listen(8001)?;
-    let (agent, line) = (listen(7001)?, Arc::new(Mutex::new("")));
+    let agent = listen(7001)?;
+    let line = Arc::new(Mutex::new(""));
     let own = Arc::clone(&line);
     thread::spawn(move || {
         for mut client in agent.incoming().flatten() {
@@ -429,16 +439,16 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
         return Ok(());
     }
     let (lab, haproxy) = start(sandbox, &["backend"], "agent")?;
-    let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web = lab.machine("web1")?;
     let listen = |port| {
         web.namespace()
             .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
     };
-    let (backend, agent, line) = (
-        listen(8001)?,
-        listen(7001)?,
-        Arc::new(Mutex::new("down maxconn:2\n")),
-    );
+    let backend = listen(8001)?;
+    let agent = listen(7001)?;
+    let line = Arc::new(Mutex::new("down maxconn:2\n"));
     let own = Arc::clone(&line);
     thread::spawn(move || {
         for mut client in agent.incoming().flatten() {

@@ -224,7 +224,8 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
         .backends(1)
         .config(ConfigSource::Text(imported.toml));
     let lab = lab.without_daemons().start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.machine("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
     let file = ha2.run_folder().join("haproxy.cfg");
     fs::write(&file, haproxy_cfg()?)?;
     run(
@@ -484,12 +485,14 @@ fn answer_late(since: Instant, waiting: &TcpStream, silent: &TcpStream) -> Seen 
 }
 
 fn client_timeout(stage: &Stage<'_>) -> Seen {
-    let (since, (client, backend)) = (Instant::now(), stage.pair()?);
+    let since = Instant::now();
+    let (client, backend) = stage.pair()?;
     answer_late(since, &backend, &client)
 }
 
 fn server_timeout(stage: &Stage<'_>) -> Seen {
-    let (since, (client, backend)) = (Instant::now(), stage.pair()?);
+    let since = Instant::now();
+    let (client, backend) = stage.pair()?;
     answer_late(since, &client, &backend)
 }
 
@@ -499,7 +502,8 @@ fn full_backend(stage: &Stage<'_>) -> Seen {
 }
 
 fn queue(stage: &Stage<'_>) -> Seen {
-    let (listener, mut clients) = (stage.listen(A)?, Vec::new());
+    let listener = stage.listen(A)?;
+    let mut clients = Vec::new();
     for number in [b"1", b"2", b"3"] {
         let client = stage.connect()?;
         finish(&client, number)?;
@@ -517,7 +521,8 @@ fn drain(stage: &Stage<'_>) -> Seen {
     // The same listener continues. A closed one keeps its port while another thread starts a
     // process.
     let listener = stage.listen(A)?;
-    let (client, backend) = (stage.connect()?, listener.accept()?.0);
+    let client = stage.connect()?;
+    let backend = listener.accept()?.0;
     answer_with(listener, b"a");
     stage.serve(B)?;
     if stage.is_haproxy {
@@ -558,10 +563,8 @@ fn header(stage: &Stage<'_>) -> Seen {
 
 /// What the backend receives of a client with a fixed address and port.
 fn pass_on(stage: &Stage<'_>, header: &[u8]) -> Seen {
-    let (listener, socket) = (
-        stage.listen(A)?,
-        Socket::new(Domain::IPV4, Type::STREAM, None)?,
-    );
+    let listener = stage.listen(A)?;
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&stage.address(9).into())?;
     socket.connect(&stage.address(1).into())?;
     let client = TcpStream::from(socket);
@@ -584,7 +587,8 @@ fn by_source(stage: &Stage<'_>) -> Seen {
     let backend =
         |host| stage.backend_for(format!("PROXY TCP4 10.0.0.{host} 10.0.1.1 3 4\r\n").as_bytes());
     let all = || (1..=15).map(backend).collect::<Seen>();
-    let (first, second) = (all()?, all()?);
+    let first = all()?;
+    let second = all()?;
     let is_right = first == second && first.contains('a') && first.contains('b');
     Ok(if is_right {
         "both backends, one for each client".into()

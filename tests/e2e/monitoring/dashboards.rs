@@ -493,7 +493,8 @@ fn tiles(since: Option<Instant>) -> Result<Vec<(String, String)>, Box<dyn Error>
 
 /// The trace id of an exemplar of a histogram.
 fn exemplar(histogram: &str, began: Instant) -> Result<String, Box<dyn Error>> {
-    let (start, end) = (seconds_ago(began), seconds_ago(Instant::now()));
+    let start = seconds_ago(began);
+    let end = seconds_ago(Instant::now());
     let exemplars = Prometheus::api(
         "query_exemplars",
         &[("query", histogram), ("start", &start), ("end", &end)],
@@ -557,7 +558,8 @@ fn seconds_ago(moment: Instant) -> String {
 /// The series of a query since `began`, or now.
 pub(crate) fn series(query: &str, instant: bool, began: Instant) -> Result<Vec<Value>, String> {
     let query = filled(query);
-    let (start, end) = (seconds_ago(began), seconds_ago(Instant::now()));
+    let start = seconds_ago(began);
+    let end = seconds_ago(Instant::now());
     let answer = if instant {
         Prometheus::api("query", &[("query", &query)])
     } else {

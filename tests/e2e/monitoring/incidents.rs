@@ -156,7 +156,8 @@ fn split(it: &mut Recording<'_>) -> Outcome {
 /// `vi_1` tracks a service, so its failback can come later than that of `vi_2`. A scrape in between
 /// would stretch that to a minute.
 fn flap(it: &mut Recording<'_>) -> Outcome {
-    let (stage, machine) = (it.stage, it.stage.lab.machine("ha1")?);
+    let stage = it.stage;
+    let machine = it.stage.lab.machine("ha1")?;
     let await_both_on = |node: &str| {
         let series = |vip| format!("chinthe_vip_holder_info{{vip=\"{vip}\",holder=\"{node}\"}}");
         ["vi_1", "vi_2"]
@@ -279,7 +280,8 @@ struct Recording<'a> {
 impl Recording<'_> {
     /// Starts or stops a web server, and waits until all nodes have noticed it.
     fn set_web(&self, name: &str, is_up: bool) -> Outcome {
-        let (lab, web) = (&self.stage.lab, self.stage.lab.web(name)?);
+        let lab = &self.stage.lab;
+        let web = self.stage.lab.web(name)?;
         if is_up { web.start() } else { web.stop() }?;
         let verdict = if is_up { "up" } else { "down" };
         let series = format!(
@@ -298,7 +300,8 @@ impl Recording<'_> {
 
     /// Waits until a counter of ha1 is above 0.
     fn await_count(&self, series: &str) -> Outcome {
-        let (lab, ha1) = (&self.stage.lab, self.stage.lab.node("ha1")?);
+        let lab = &self.stage.lab;
+        let ha1 = self.stage.lab.node("ha1")?;
         Ok(lab.wait_for(series, PATIENCE, || {
             ha1.metric(series).is_ok_and(|count| count > Some(0.0))
         })?)
@@ -315,7 +318,8 @@ impl Recording<'_> {
                 .flat_map(scrape)
                 .collect::<Scrape>()
         };
-        let (mut latest, length) = (scrape_all(), self.scrapes.len() + minutes);
+        let mut latest = scrape_all();
+        let length = self.scrapes.len() + minutes;
         let started_at = Instant::now();
         while self.scrapes.len() < length {
             assert!(
@@ -411,7 +415,8 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
     sandbox: Sandbox,
 ) -> Outcome {
     let stage = Stage::start(sandbox)?;
-    let (lab, ha1) = (&stage.lab, stage.lab.node("ha1")?);
+    let lab = &stage.lab;
+    let ha1 = stage.lab.node("ha1")?;
     let status = |node: &Node| {
         node.command()
             .arg("status")

@@ -113,7 +113,8 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let secret: PathBuf = ha2.secret().with_extension("other");
     let mut file = fs::OpenOptions::new()
         .create_new(true)
@@ -304,7 +305,8 @@ fn as_user_of<T: Send>(process: Pid, action: impl FnOnce() -> T + Send) -> io::R
             .and_then(|id| id.parse().ok())
             .unwrap_or_default()
     };
-    let (user, group) = (Uid::from_raw(id("Uid:")), Gid::from_raw(id("Gid:")));
+    let user = Uid::from_raw(id("Uid:"));
+    let group = Gid::from_raw(id("Gid:"));
     thread::scope(|scope| {
         let thread = scope.spawn(|| {
             set_thread_gid(group)?;
@@ -339,7 +341,8 @@ fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcom
                    backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
     let scene =
         Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
-    let (ha1, mut clients) = (scene.node("ha1")?, Vec::new());
+    let ha1 = scene.node("ha1")?;
+    let mut clients = Vec::new();
     let is_full =
         |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
     Ok(scene
@@ -383,7 +386,8 @@ fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sand
 fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let shows = |open: usize| {
         let text = ha2
             .command()

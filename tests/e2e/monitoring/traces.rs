@@ -156,7 +156,8 @@ fn term_of(scene: &Scene, holder: &str) -> Result<u32, Box<dyn std::error::Error
 /// Waits until the trace of `term` has these spans of these nodes with a common root.
 fn await_trace(lab: &Lab, collector: &Collector, term: u32, wanted: &[(&str, &str)]) -> Outcome {
     let ids = FailoverTrace::of("myweb", "vi_1", term);
-    let (trace, root) = (ids.trace.to_string(), ids.root.to_string());
+    let trace = ids.trace.to_string();
+    let root = ids.root.to_string();
     let spans = || -> Vec<_> {
         collector
             .spans()
@@ -302,7 +303,9 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
 /// A listener that never accepts its connections.
 fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     // Enough moves to fill the queue of spans.
-    let (moves, began, whole) = (600_u32, Instant::now(), endurance()?);
+    let moves = 600_u32;
+    let began = Instant::now();
+    let whole = endurance()?;
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let scene = Scene::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
@@ -318,7 +321,8 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
         node.metric("process_resident_memory_bytes")
             .map(Option::unwrap_or_default)
     };
-    let (mut longest, mut before) = (Duration::ZERO, [0.0; 2]);
+    let mut longest = Duration::ZERO;
+    let mut before = [0.0; 2];
     for round in 0..moves / 2 {
         let (_, away) = scene.moves_within(FAILOVER, "ha2", say("drain"))?;
         let (_, home) = scene.moves_within(FAILOVER, "ha1", say("ready"))?;

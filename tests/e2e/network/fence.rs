@@ -209,7 +209,8 @@ fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -
 
 fn a_stop_leaves_no_table(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     ha1.terminate()?;
     ha1.wait_exit(PATIENCE)?;
     assert!(!has_table(ha1.machine())?);

@@ -87,7 +87,8 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
         .arg("monitor")
         .stdout(Stdio::null())
         .spawn()?;
-    let (sessions, began) = (scene.lab.sessions(CONNECTIONS)?, Instant::now());
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    let began = Instant::now();
     reload_firewalls(&scene, &sessions)?;
 
     let spare = || spare_handle(ha1, "inet");
@@ -124,7 +125,8 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
 
 fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     await_table(&scene, ha1, "arp chinthe_spare")?;
@@ -148,7 +150,8 @@ fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbo
 
 fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
-    let (ha1, began) = (scene.node("ha1")?, Instant::now());
+    let ha1 = scene.node("ha1")?;
+    let began = Instant::now();
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
     scene.lab.wait_for("the forwarder's end", PATIENCE, || {
         ha1.processes("forwarder").is_empty()
@@ -276,7 +279,8 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
 
 fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let is_reported_by = |node: &Node| {
         node.status()
             .is_ok_and(|status| status["problems"].to_string().contains("draining_blocked"))
@@ -329,7 +333,8 @@ fn counter(machine: &Machine, line: &str, name: &str) -> Result<u64, Box<dyn Err
 fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> Outcome {
     let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     scene.client.finish();
-    let (ha1, sender) = (scene.lab.machine("ha1")?, scene.lab.machine("web1")?);
+    let ha1 = scene.lab.machine("ha1")?;
+    let sender = scene.lab.machine("web1")?;
     ha1.namespace()
         .within(|| fs::write("/proc/sys/net/ipv4/ip_forward", "1"))?;
     // This machine misses the announcements of the new holder.

@@ -19,7 +19,9 @@ pub(super) const TESTS: &[Test] = &[
 /// Sends `signal` to the guard of `name` and waits until a new guard has replaced it.
 fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
     let node = scene.node(name)?;
-    let (daemon, guard, before) = (node.daemon()?, node.guard()?, transitions(node)?);
+    let daemon = node.daemon()?;
+    let guard = node.guard()?;
+    let before = transitions(node)?;
     let began = Instant::now();
     kill_process(guard, signal)?;
     scene.lab.wait_for("another guard", PATIENCE, || {

@@ -26,7 +26,8 @@ const INTERFACE: &str = "eth1";
 
 fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::impatient(sandbox))?;
-    let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
+    let ha1 = scene.lab.machine("ha1")?;
+    let ha2 = scene.lab.machine("ha2")?;
     // The holder's interface.
     scene.moves_to("ha2", |_| ha1.remove_interface())?;
     scene.moves_to("ha1", |_| ha1.restore_interface())?;
@@ -89,7 +90,8 @@ fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) 
 fn the_vip_stays_when_the_own_address_is_set_again_at_once(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let (machine, before) = (ha1.machine(), scene::transitions(ha1)?);
+    let machine = ha1.machine();
+    let before = scene::transitions(ha1)?;
     for _ in 0..5 {
         machine.remove_address(machine.address())?;
         machine.add_address(machine.address(), 24)?;
@@ -109,7 +111,8 @@ fn the_vip_stays_when_the_own_address_is_set_again_at_once(sandbox: Sandbox) -> 
 
 fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.lab.machine("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.lab.machine("ha2")?;
     let sees_ha2_at = |address: Ipv4Addr| {
         let status = ha1.status().unwrap_or_default();
         let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -176,7 +179,8 @@ fn start_with_both(sandbox: Sandbox) -> Result<Scene, LabError> {
 
 fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
     let scene = start_with_both(sandbox)?;
-    let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
+    let ha1 = scene.lab.machine("ha1")?;
+    let ha2 = scene.lab.machine("ha2")?;
     ha2.set_ipv6(false)?;
     await_problem(
         &scene.lab,
@@ -209,7 +213,8 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
 
 fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> Outcome {
     let scene = start_with_both(sandbox)?;
-    let (node, machine) = (scene.node("ha1")?, scene.lab.machine("ha1")?);
+    let node = scene.node("ha1")?;
+    let machine = scene.lab.machine("ha1")?;
     scene.moves_to("ha2", |_| machine.set_ipv6(false))?;
     let refused = || {
         sum(

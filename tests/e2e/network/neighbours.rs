@@ -52,7 +52,8 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
-    let (gateway, ipv6) = (lab.machine("client")?, SocketAddr::from((TARGET_IPV6, 80)));
+    let gateway = lab.machine("client")?;
+    let ipv6 = SocketAddr::from((TARGET_IPV6, 80));
     for machine in [gateway, lab.machine("web1")?] {
         host::set(machine, "ipv4/conf/all/drop_gratuitous_arp", "1")?;
         host::set(machine, "ipv6/conf/eth1/drop_unsolicited_na", "1")?;

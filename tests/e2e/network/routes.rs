@@ -43,7 +43,8 @@ fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
 
 fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -> Outcome {
     let Scene { lab, .. } = &Scene::of(scene::post(sandbox).config(ConfigSource::Text(config())))?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let await_move = |from, to| {
         await_routes(lab, to, [true, false, true])?;
         await_routes(lab, from, [false; 3])

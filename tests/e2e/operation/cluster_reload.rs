@@ -33,7 +33,9 @@ fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
 
 fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(3))?;
-    let (nodes, ha1, ha3) = (scene.lab.nodes(), scene.node("ha1")?, scene.node("ha3")?);
+    let nodes = scene.lab.nodes();
+    let ha1 = scene.node("ha1")?;
+    let ha3 = scene.node("ha3")?;
     scene.lab.wait_for("the views of ha3", PATIENCE, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
@@ -110,7 +112,8 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
 
 fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).without_daemons().start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     ha1.start()?;
     lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
     let errors = reload(ha1).exit_with(&[1])?;

@@ -65,7 +65,8 @@ fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outco
 
 fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let began = jiff::Timestamp::now().to_string();
     let mut watch = ha1
         .command()
@@ -169,10 +170,8 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
     if !is_installed(VALIDATOR, "python3-jsonschema") {
         return Ok(());
     }
-    let (schema, file) = (
-        sandbox.folder().join("schema.json"),
-        sandbox.folder().join("file.json"),
-    );
+    let schema = sandbox.folder().join("schema.json");
+    let file = sandbox.folder().join("file.json");
     fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
         (POST.to_owned(), true),

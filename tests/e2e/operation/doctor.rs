@@ -262,7 +262,8 @@ fn a_closed_port_is_named_by_doctor_with_a_command_that_opens_it(sandbox: Sandbo
         .machine()
         .namespace()
         .within(|| TcpListener::bind("192.168.56.21:81"))?;
-    let (client, address) = (lab.machine("client")?.namespace(), server.local_addr()?);
+    let client = lab.machine("client")?.namespace();
+    let address = server.local_addr()?;
     assert!(
         client
             .within(|| TcpStream::connect_timeout(&address, Duration::from_millis(300)))

@@ -31,7 +31,8 @@ fn crash_and_take_port<T: Send>(
     bind: fn() -> io::Result<T>,
 ) -> Result<Option<T>, Box<dyn Error>> {
     let ha1 = scene.node("ha1")?;
-    let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
+    let launcher = ha1.launcher()?;
+    let daemon = ha1.daemon()?;
     kill_process(launcher, Signal::STOP)?;
     kill_process(daemon, Signal::KILL)?;
     let mut other_program = None;

@@ -41,7 +41,8 @@ fn init(node: &Node, arguments: &str) -> Command {
 
 fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).without_daemons().start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let [config, secret] = files(ha1);
     let printed = init(ha1, ARGUMENTS).succeed()?;
     assert!(

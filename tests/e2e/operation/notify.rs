@@ -104,7 +104,9 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
     )?;
     let ha1 = scene.node("ha1")?;
     await_last_call(&scene, "ha1", "MASTER")?;
-    let (old, began, first_term) = (ha1.daemon()?, Instant::now(), term(ha1)?);
+    let old = ha1.daemon()?;
+    let began = Instant::now();
+    let first_term = term(ha1)?;
     kill_process(ha1.launcher()?, Signal::USR2)?;
     // This thread ends when the new daemon is ready. The script keeps the old one from offering its
     // state.
@@ -213,7 +215,8 @@ fn the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path
     sandbox: Sandbox,
 ) -> Outcome {
     let scene = start(sandbox, "", "echo $3 $CHINTHE_CAUSE", 0o755)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     ha2.machine().cut_off(true)?;
     await_last_call(&scene, "ha2", "MASTER holder_silent")?;
     ha2.machine().cut_off(false)?;

@@ -181,7 +181,8 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
         .lab
         .wait_for("probes of web2", PATIENCE, || probes(web2) > 0)?;
     probes(web1);
-    let (mut paused, mut others) = (0, 0);
+    let mut paused = 0;
+    let mut others = 0;
     scene.lab.wait_for("probes of web2", PATIENCE, || {
         paused += probes(web1);
         others += probes(web2);

@@ -42,7 +42,8 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let other = with(&original, "name = \"web1\"", "name = \"web1\"\nweight = 2");
-    let (began, first_term) = (Instant::now(), term(ha1)?);
+    let began = Instant::now();
+    let first_term = term(ha1)?;
     let descriptors = || ha1.metric("process_open_fds");
     let connections = "chinthe_backend_connections_total{service=\"myweb\",backend=\"web2\"}";
     let mut counted = ha1.metric(connections)?;
@@ -91,7 +92,8 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
 fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     ready(&scene)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let original = file(ha1)?;
     let lower = with(&original, "ha1 = 101", "ha1 = 90");
     let before = digest(ha1)?;
@@ -178,10 +180,8 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     assert!(web1.abs_diff(3 * web2) <= 6, "{web1} and {web2}");
 
     // The two backends swap their addresses, so their health is checked again.
-    let (one, two) = (
-        scene.lab.machine("web1")?.address(),
-        scene.lab.machine("web2")?.address(),
-    );
+    let one = scene.lab.machine("web1")?.address();
+    let two = scene.lab.machine("web2")?.address();
     let swapped = with(&original, &format!("{one}:80"), "SWAPPED");
     let swapped = with(&swapped, &format!("{two}:80"), &format!("{one}:80"));
     let swapped = with(&swapped, "SWAPPED", &format!("{two}:80"));
@@ -256,7 +256,9 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
-    let (began, before, first_term) = (Instant::now(), digest(ha1)?, term(ha1)?);
+    let began = Instant::now();
+    let before = digest(ha1)?;
+    let first_term = term(ha1)?;
     fs::write(
         ha1.config(),
         with(&original, "name = \"web1\"", "nam = \"web1\""),
@@ -321,7 +323,8 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
-    let (began, before) = (Instant::now(), digest(ha1)?);
+    let began = Instant::now();
+    let before = digest(ha1)?;
     // The permitted change in the same file isn't applied either.
     fs::write(
         ha1.config(),
@@ -424,8 +427,10 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
 fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     ready(&scene)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
-    let (began, original) = (Instant::now(), file(ha1)?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
+    let began = Instant::now();
+    let original = file(ha1)?;
     let cluster = |node: &Node| -> Result<(Option<i32>, String), Box<dyn Error>> {
         let output = node
             .command()
@@ -488,7 +493,9 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     let scene = scene::start(sandbox)?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
-    let (original, began, first_term) = (file(ha1)?, Instant::now(), term(ha1)?);
+    let original = file(ha1)?;
+    let began = Instant::now();
+    let first_term = term(ha1)?;
     let web1 = scene.lab.machine("web1")?.address();
     let space = scene.lab.machine("client")?.namespace();
     let ask = |port: u16| -> Result<String, std::io::Error> {

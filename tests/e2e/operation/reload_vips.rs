@@ -59,7 +59,8 @@ fn a_hundred_reloads_of_vips_and_services_leak_nothing(sandbox: Sandbox) -> Outc
 fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     ready(&scene)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let original = file(ha1)?;
     let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
     let larger = with_second_vip(&original) + service;
@@ -79,7 +80,9 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
             })?;
     }
     let sessions = scene.lab.sessions(20)?;
-    let (began, first_term, mut before) = (Instant::now(), term(ha1)?, [0.0; 2]);
+    let began = Instant::now();
+    let first_term = term(ha1)?;
+    let mut before = [0.0; 2];
     for round in 0..reloads / 2 {
         assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
         change(ha2, &larger)?;
@@ -105,7 +108,8 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
             before = resources(ha1);
         }
     }
-    let (mut after, answered) = (before, answers(&scene, began, 50)?);
+    let mut after = before;
+    let answered = answers(&scene, began, 50)?;
     // Requests in flight have descriptors, too.
     scene
         .lab
@@ -128,7 +132,8 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     let scene = scene::start(sandbox)?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
-    let (began, config) = (Instant::now(), with_second_vip(&file(ha1)?));
+    let began = Instant::now();
+    let config = with_second_vip(&file(ha1)?);
     let has = |address| has_address(ha1.machine(), address);
     change(ha1, &config)?;
     scene

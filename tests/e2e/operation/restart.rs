@@ -53,7 +53,8 @@ fn the_descriptor_table_is_large_from_the_start(sandbox: Sandbox) -> Outcome {
 fn a_restart_leaves_no_stray_address(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     for _ in 0..2 {
-        let (ha1, ha2) = (scene.node("ha1")?, scene.lab.machine("ha2")?);
+        let ha1 = scene.node("ha1")?;
+        let ha2 = scene.lab.machine("ha2")?;
         scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
         await_end(&scene, "ha1")?;
         assert!(!has_vip(ha1.machine()) && has_vip(ha2));
@@ -135,7 +136,8 @@ fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
 fn a_late_daemon_keeps_the_vip_and_the_status_has_a_note(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let (term, began) = (ha1.status()?["vips"][0]["term"].clone(), Instant::now());
+    let term = ha1.status()?["vips"][0]["term"].clone();
+    let began = Instant::now();
     ha1.stop_both()?;
     let late = Duration::from_millis(900);
     scene

@@ -209,7 +209,8 @@ fn an_address_that_has_not_arrived_yet(sandbox: Sandbox) -> Outcome {
 fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
-    let (machine, address) = (ha1.machine(), ha1.machine().address());
+    let machine = ha1.machine();
+    let address = ha1.machine().address();
     // The VIP is the first address of its subnet, and the kernel prefers it as the source of
     // packets.
     machine.remove_address(address)?;

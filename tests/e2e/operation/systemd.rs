@@ -24,7 +24,8 @@ command = ["sh", "-c", "echo \"[$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID]\"; ex
 
 /// Reads reports until one has all these parts.
 fn await_report(socket: &UnixDatagram, parts: &[&str]) -> Outcome {
-    let (mut bytes, deadline) = ([0; 4096], Instant::now() + PATIENCE);
+    let mut bytes = [0; 4096];
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let length = socket.recv(&mut bytes)?;
         let report = String::from_utf8_lossy(&bytes[..length]);

@@ -119,7 +119,8 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
     let (mut scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
     scene.client = scene.lab.client(plan)?;
     let ha1 = scene.node("ha1")?;
-    let (mut sessions, mut old) = (Vec::new(), Vec::new());
+    let mut sessions = Vec::new();
+    let mut old = Vec::new();
     for node in std::iter::repeat_n(ha1, upgrades).chain(scene.lab.nodes().iter().rev()) {
         sessions.push(scene.lab.sessions(5)?);
         old.push(upgrade(node)?);
@@ -186,7 +187,8 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
     sandbox: Sandbox,
 ) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Kernel)?;
-    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(20)?);
+    let ha1 = scene.node("ha1")?;
+    let sessions = scene.lab.sessions(20)?;
     for node in scene.lab.nodes() {
         change(node, &with_second_vip(&file(node)?))?;
         upgrade(node)?;
@@ -217,7 +219,8 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     // A daemon without the old health state would decide by its first check.
     scene.lab.web("web2")?.stop()?;
     ha1.machine().add_address([192, 168, 56, 31], 24)?;
-    let (began, original) = (Instant::now(), file(ha1)?);
+    let began = Instant::now();
+    let original = file(ha1)?;
     let output = change(
         ha1,
         &format!(
@@ -247,7 +250,8 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
         ha1,
         &format!("{other}[proxy]\nworkers = 1\nbacklog = 500\n"),
     )?;
-    let (status, web2) = (ha1.status()?, || backend(ha1, "web2"));
+    let status = ha1.status()?;
+    let web2 = || backend(ha1, "web2");
     assert!(
         status["cluster"] == "other" && status["members"][0]["address"] == "192.168.56.31",
         "{status}"
@@ -279,7 +283,8 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
 ) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
     let ha1 = scene.node("ha1")?;
-    let (daemon, original) = (ha1.daemon()?, file(ha1)?);
+    let daemon = ha1.daemon()?;
+    let original = file(ha1)?;
     assert!(run(ha1, &["upgrade", "--if-new"])?.starts_with("reloaded: no changes"));
     for broken in ["/bin/false", "/nonexistent", "/etc/passwd"] {
         install(broken)?;
@@ -338,7 +343,8 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
 
 fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: Sandbox) -> Outcome {
     let (scene, ..) = start(sandbox, 2, ConfigSource::Proxied)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let lasting = scene.lab.sessions(10)?;
     upgrade(ha1)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
@@ -365,11 +371,10 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
 
 fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
-    let (before, config) = (
-        digest(ha1)?,
-        file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n",
-    );
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
+    let before = digest(ha1)?;
+    let config = file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n";
     for node in [ha1, ha2] {
         fs::write(node.config(), &config)?;
     }
@@ -393,7 +398,8 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
     change(ha1, &working)?;
     upgrade(ha1)?;
-    let (before, secret) = (digest(ha1)?, fs::read_to_string(ha1.secret())?);
+    let before = digest(ha1)?;
+    let secret = fs::read_to_string(ha1.secret())?;
     let _occupied = ha1.machine().namespace().within(|| {
         fs::write("/proc/sys/net/ipv4/conf/eth1/forwarding", "0")?;
         TcpListener::bind("0.0.0.0:8081")
@@ -461,7 +467,8 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
 
 fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
-    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(5)?);
+    let ha1 = scene.node("ha1")?;
+    let sessions = scene.lab.sessions(5)?;
     change(
         ha1,
         &with(
@@ -487,7 +494,8 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
     };
     install(&previous)?;
     let scene = Scene::of(scene::post(sandbox).program(INSTALLED))?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     install(CHINTHE)?;
     ha2.terminate()?;
     ha2.start()?;
@@ -499,7 +507,8 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
     run(ha1, &["move", "vi_1", "ha1"])?;
     scene.await_home()?;
     answers(&scene, Instant::now() + FAILOVER * 2, 1)?;
-    let (began, term) = (Instant::now(), term(ha1)?);
+    let began = Instant::now();
+    let term = term(ha1)?;
     run(ha1, &["upgrade", "--if-new"])?;
     assert_untouched(&scene, began, term)?;
     scene.moves_to("ha2", |_| ha1.power_off())?;

@@ -139,7 +139,8 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     let Some((scene, server)) = start(sandbox, "web.test:80", &[WEB1, WEB2])? else {
         return Ok(());
     };
-    let (ha1, began) = (scene.node("ha1")?, Instant::now());
+    let ha1 = scene.node("ha1")?;
+    let began = Instant::now();
     await_answers(&scene, began, &["web1", "web2"])?;
     let server = server.replace(&scene.lab, &[WEB2, WEB3])?;
     await_answers(&scene, began, &["web2", "web3"])?;

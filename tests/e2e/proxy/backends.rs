@@ -460,7 +460,8 @@ fn fail_each(
         .config(ConfigSource::Text(config))
         .start()?;
     let mut client = client_of_the_vip(&lab, PACE / 2)?;
-    let (mut outages, first) = (Vec::new(), Instant::now());
+    let mut outages = Vec::new();
+    let first = Instant::now();
     for web in ["web1", "web2", "web3"] {
         let since = Instant::now();
         lab.wait_for("all backends to answer", PATIENCE, || {

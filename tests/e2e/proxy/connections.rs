@@ -43,12 +43,10 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
         return Ok(());
     }
     let lab = start(sandbox)?;
-    let (ha1, ha2, web, client) = (
-        lab.node("ha1")?,
-        lab.machine("ha2")?,
-        lab.machine("web1")?,
-        lab.machine("client")?,
-    );
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.machine("ha2")?;
+    let web = lab.machine("web1")?;
+    let client = lab.machine("client")?;
     let syslog = web
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SYSLOG)))?;
@@ -104,7 +102,8 @@ fn a_client_that_disappears_is_found_without_a_timeout(sandbox: Sandbox) -> Outc
         .backends(1)
         .config(ConfigSource::Text(config.into()));
     let lab = lab.without_daemons().start()?;
-    let (ha1, client) = (lab.node("ha1")?, lab.machine("client")?);
+    let ha1 = lab.node("ha1")?;
+    let client = lab.machine("client")?;
     let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001));
     let backend = lab.machine("web1")?.namespace().within(bind)?;
     ha1.start()?;

@@ -84,10 +84,8 @@ fn send_queries(
             .stdout(Stdio::piped())
             .spawn()?,
     );
-    let (began, lines) = (
-        Instant::now(),
-        BufReader::new(dnsperf.0.stdout.take().ok_or("no output")?).lines(),
-    );
+    let began = Instant::now();
+    let lines = BufReader::new(dnsperf.0.stdout.take().ok_or("no output")?).lines();
     let reader = thread::spawn(|| {
         lines
             .map_while(Result::ok)
@@ -115,10 +113,8 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     if !is_installed("dnsmasq", "dnsmasq-base") || !is_installed("dnsperf", "dnsperf") {
         return Ok(());
     }
-    let (rate, seconds) = (
-        env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?,
-        endurance()?.as_secs(),
-    );
+    let rate = env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?;
+    let seconds = endurance()?.as_secs();
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
@@ -128,7 +124,8 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let serve = |machine| -> Result<Running, Box<dyn Error>> {
         let options = "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --host-record=www.test,192.0.2.1";
         let mut command = lab.machine(machine)?.command("dnsmasq");
@@ -139,7 +136,8 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
                 .spawn()?,
         ))
     };
-    let (web1, _web2) = (serve("web1")?, serve("web2")?);
+    let web1 = serve("web1")?;
+    let _web2 = serve("web2")?;
     for node in [ha1, ha2] {
         node.start()?;
     }

@@ -264,7 +264,8 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
     let _silent = web1
         .namespace()
         .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
-    let (folder, log) = (web1.run_folder(), web1.run_folder().join("nginx.log"));
+    let folder = web1.run_folder();
+    let log = web1.run_folder().join("nginx.log");
     fs::write(folder.join("nginx.conf"), NGINX)?;
     Command::new("openssl")
         .args([
@@ -539,7 +540,8 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
     ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
-    let (folder, socket) = (web1.run_folder(), web1.run_folder().join("mariadb.sock"));
+    let folder = web1.run_folder();
+    let socket = web1.run_folder().join("mariadb.sock");
     // The server only blocks machines whose name it knows.
     fs::write(
         folder.join("hosts"),

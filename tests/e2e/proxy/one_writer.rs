@@ -62,7 +62,8 @@ fn serve(machine: &Machine) -> Outcome {
 
 /// Opens sessions through the VIP until one reaches `server`.
 fn await_session(lab: &Lab, server: &str) -> Result<TcpStream, Box<dyn Error>> {
-    let (client, mut found) = (lab.machine("client")?.namespace(), None);
+    let client = lab.machine("client")?.namespace();
+    let mut found = None;
     let open = || {
         let mut session = client
             .within(|| TcpStream::connect_timeout(&TARGET.into(), INTERVAL))
@@ -86,7 +87,9 @@ fn a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_pri
     sandbox: Sandbox,
 ) -> Outcome {
     let lab = create(sandbox, 2)?;
-    let (ha1, ha2, primary) = (lab.node("ha1")?, lab.node("ha2")?, lab.machine("web1")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
+    let primary = lab.machine("web1")?;
     serve(primary)?;
     ha1.machine().reject_packets_to(primary)?;
     ha1.start()?;
@@ -156,7 +159,8 @@ fn an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes(
 fn a_node_that_starts_gives_the_primary_no_client_before_its_rise(sandbox: Sandbox) -> Outcome {
     const RISE: u32 = 40;
     let lab = create(sandbox, RISE)?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     ha2.start()?;
     await_session(&lab, "web2")?;
     assert_eq!(backend(ha2, "web1")?["health"], "down");

@@ -266,10 +266,8 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         .nodes(1)
         .config(config)
         .start()?;
-    let (pg1, pg2) = (
-        Server::new(lab.machine("web1")?, &programs)?,
-        Server::new(lab.machine("web2")?, &programs)?,
-    );
+    let pg1 = Server::new(lab.machine("web1")?, &programs)?;
+    let pg2 = Server::new(lab.machine("web2")?, &programs)?;
     pg1.create()?;
     pg1.start(&lab, "primary")?;
     psql(pg1.machine, "CREATE TABLE numbers (n integer)").succeed()?;
@@ -310,7 +308,8 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
     writer.kill()?;
     writer.wait()?;
 
-    let (attempts, numbers) = (attempts(&log)?, pg2.numbers()?);
+    let attempts = attempts(&log)?;
+    let numbers = pg2.numbers()?;
     let failed: Vec<&Attempt> = attempts
         .iter()
         .filter(|attempt| !attempt.error.is_empty())

@@ -58,7 +58,8 @@ fn ask(mut stream: &TcpStream) -> io::Result<u8> {
 /// Waits until clients on a machine reach both backends through each address of the VIP, with each
 /// protocol.
 fn await_both(lab: &Lab, machine: &str) -> Outcome {
-    let (namespace, timeout) = (lab.machine(machine)?.namespace(), Duration::from_secs(1));
+    let namespace = lab.machine(machine)?.namespace();
+    let timeout = Duration::from_secs(1);
     let by_tcp = |to: SocketAddr| {
         let stream = TcpStream::connect_timeout(&to, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -119,7 +120,8 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
     let lab = scene::post(sandbox)
         .config(ConfigSource::Text(cluster.clone() + &service("tcp")))
         .start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
         scene::holder(ha2).as_deref() == Some("ha1")
     })?;

@@ -136,7 +136,8 @@ fn each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions
     let check = r#"check = { type = "udp", steps = [{ send = "up?" }, { expect = "up" }], interval = "100ms", timeout = "1s", fall = 2 }"#;
     let lab = lab(sandbox, &format!("balance = \"leastconn\"\n{check}"))?;
     let node = lab.node("ha1")?;
-    let (one_is_silent, _) = (serve(node, 1)?, serve(node, 2)?);
+    let one_is_silent = serve(node, 1)?;
+    let _ = serve(node, 2)?;
     start(&lab, node)?;
     let ipv6: Ipv6Addr = "2001:db8:53::1".parse()?;
     node.machine().add_address(ipv6, 128)?;
@@ -233,7 +234,8 @@ fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(
             .map(|_| client(node, ([127, 0, 0, 1], port)))
             .collect::<io::Result<Vec<_>>>()
     };
-    let (dns, ntp) = (clients(53)?, clients(123)?);
+    let dns = clients(53)?;
+    let ntp = clients(123)?;
     let namespace = node.machine().namespace();
     namespace.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20039"))?;
     let second = "[[service]]\nname = 'ntp'\nlisten = ['0.0.0.0:123']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
@@ -295,7 +297,8 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox)
         .config(ConfigSource::Text([cluster, service].concat()))
         .start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
         scene::holder(ha2).as_deref() == Some("ha1")
     })?;
@@ -306,7 +309,8 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
                 .within(|| UdpSocket::bind("0.0.0.0:53"))?,
         )
     };
-    let (server, client) = (bind("web1")?, bind("client")?);
+    let server = bind("web1")?;
+    let client = bind("client")?;
     client.connect((VIP, 53))?;
     [&server, &client]
         .into_iter()
@@ -399,7 +403,8 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
             }
         });
     }
-    let (machine, mut clients) = (scene.lab.machine("client")?, Vec::new());
+    let machine = scene.lab.machine("client")?;
+    let mut clients = Vec::new();
     for host in 151..171 {
         let address = IpAddr::from([192, 168, 56, host]);
         machine.add_address(address, 24)?;

@@ -72,10 +72,8 @@ impl Client {
                     began: Instant::now(),
                     result: None,
                 });
-                let (child, weak) = (
-                    command.env("NUMBER", number.to_string()).spawn(),
-                    weak.clone(),
-                );
+                let child = command.env("NUMBER", number.to_string()).spawn();
+                let weak = weak.clone();
                 drop(requests);
                 thread::spawn(move || {
                     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();

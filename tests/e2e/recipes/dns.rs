@@ -33,10 +33,8 @@ pub(super) fn answers_over_udp_and_tcp_through_each_fault(sandbox: Sandbox) -> O
             "dig @192.168.56.69 www.example.test +short +tries=1 +time=2 {option} | grep -x 192.0.2.1"
         )
     };
-    let (udp, tcp) = (
-        Client::start(&lab, "UDP", &query("+notcp"))?,
-        Client::start(&lab, "TCP", &query("+tcp"))?,
-    );
+    let udp = Client::start(&lab, "UDP", &query("+notcp"))?;
+    let tcp = Client::start(&lab, "TCP", &query("+tcp"))?;
 
     work_through(&[&udp, &tcp], "a DNS server is killed", || {
         Ok(servers[0].kill()?)

@@ -225,7 +225,8 @@ fn length(file: &Path) -> u64 {
 /// Starts an API server as kubeadm does: on all addresses, and with the etcd of its own machine.
 /// Waits until it is ready.
 fn start_api_server(lab: &Lab, node: &Node, folder: &Path) -> Result<Child, Box<dyn Error>> {
-    let (address, folder) = (node.machine().address(), folder.display());
+    let address = node.machine().address();
+    let folder = folder.display();
     let options = format!(
         "--etcd-servers=http://{address}:2379 --advertise-address={address} --service-cluster-ip-range=10.96.0.0/16 \
          --tls-cert-file={folder}/certificate.pem --tls-private-key-file={folder}/key.pem \

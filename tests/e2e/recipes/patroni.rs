@@ -130,7 +130,8 @@ pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox)
             .matches("backend.down service=\"replicas\"")
             .count()
     };
-    let (lost_before, mut sessions) = (lost_replicas(), BTreeMap::new());
+    let lost_before = lost_replicas();
+    let mut sessions = BTreeMap::new();
     wait_for("a session at each replica", || {
         let mut command = shell(psql(&address(other), 5001, &idle))?;
         let output = command

@@ -145,7 +145,8 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         folder.display()
     );
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     let is_signed_by = |ca: &str| {
         let mut events = ha2.command();
         events

@@ -217,7 +217,8 @@ impl Capture {
     /// The numbers of the packets since the last call. ICMP errors and VXLAN packets that contain
     /// one are longer.
     fn read(&self) -> Vec<usize> {
-        let (mut numbers, mut buffer) = (Vec::new(), [0; 128]);
+        let mut numbers = Vec::new();
+        let mut buffer = [0; 128];
         for mut socket in &self.0 {
             while let Ok(length) = socket.read(&mut buffer) {
                 if [SEGMENT, SEGMENT + 20, SEGMENT + 40].contains(&length)
@@ -312,11 +313,9 @@ fn ttls() -> impl Iterator<Item = u8> {
 /// Sends all packets to the first two nodes. `ring` is the number of nodes that pass packets on.
 fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     let nodes = cluster.lab.nodes();
-    let (stranger, admitted, seen) = (
-        Stranger::new()?,
-        Capture::behind_firewall(nodes)?,
-        Capture::on_interfaces(nodes)?,
-    );
+    let stranger = Stranger::new()?;
+    let admitted = Capture::behind_firewall(nodes)?;
+    let seen = Capture::on_interfaces(nodes)?;
     // Each node and IP version, with the VIP and another node's address.
     let targets = [(1, 2), (2, 1)].into_iter().flat_map(|(node, other)| {
         [0, 1].map(|version| {
@@ -365,7 +364,8 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
             .succeed()?;
     }
 
-    let (mut sent, mut sightings) = (Vec::new(), Vec::<usize>::new());
+    let mut sent = Vec::new();
+    let mut sightings = Vec::<usize>::new();
     for (node, vip, other) in targets {
         let loopback = if node.is_ipv4() {
             Ipv4Addr::LOCALHOST.into()
@@ -433,7 +433,8 @@ fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Out
             "ip address add 10.7.0.{host}/24 dev side; ip address add fd07::{host}/64 dev side nodad; ip link set side up"
         )
     };
-    let (ha1, stranger) = (cluster.node(1), Stranger::new()?);
+    let ha1 = cluster.node(1);
+    let stranger = Stranger::new()?;
     on_hub(&format!(
         "ip link add side type veth peer name side netns {}; {}",
         ha1.launcher()?,
@@ -464,7 +465,8 @@ fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Out
                 .encode(number)
             })
         };
-        let (packets, node) = ([packet(forged, 0)?, packet(real, 1)?], node.parse()?);
+        let packets = [packet(forged, 0)?, packet(real, 1)?];
+        let node = node.parse()?;
         // A real client of that network keeps its connections.
         let mut seen = BTreeSet::new();
         cluster
@@ -486,15 +488,11 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
     let Some(cluster) = start(sandbox, Some(Speaker::Bird), "")? else {
         return Ok(());
     };
-    let (ha1, own, peer) = (
-        cluster.node(1),
-        cluster.addresses(1),
-        cluster.addresses(2)[0],
-    );
-    let (stranger, admitted) = (
-        Stranger::new()?,
-        Capture::behind_firewall(&cluster.lab.nodes()[..1])?,
-    );
+    let ha1 = cluster.node(1);
+    let own = cluster.addresses(1);
+    let peer = cluster.addresses(2)[0];
+    let stranger = Stranger::new()?;
+    let admitted = Capture::behind_firewall(&cluster.lab.nodes()[..1])?;
     let link = ha1
         .machine()
         .command("ip")

@@ -260,7 +260,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         return Ok(());
     }
     let mut attacker = Attacker::take_over(sandbox)?;
-    let (id, own) = (VipId(1), attacker.node().machine().address().into());
+    let id = VipId(1);
+    let own = attacker.node().machine().address().into();
     let sealer = Keyring::new(&[7; 32], "c").sealer(
         seal::Channel::Guard,
         MemberId(1),
@@ -301,7 +302,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         metric: None,
         source: VIP.into(),
     };
-    let (transport, ssh) = (Transport::Tcp, SocketAddr::new(VIP.into(), SSH));
+    let transport = Transport::Tcp;
+    let ssh = SocketAddr::new(VIP.into(), SSH);
     let verdict = |report| match report {
         Report::Started => Some(true),
         Report::Refused { .. } => Some(false),
@@ -377,7 +379,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         attacker.expect(&mut guard, verdict)?,
         "the file names this VIP"
     );
-    let (mac, forever) = (Mac([2; 6]), Time::from_nanos(u64::MAX));
+    let mac = Mac([2; 6]);
+    let forever = Time::from_nanos(u64::MAX);
     let mut orders = vec![
         Order::SetPeers(FOREIGN, vec![(FOREIGN, SSH).into()]),
         Order::SetSealer(sealer),
@@ -445,10 +448,8 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     }
     let mut attacker = Attacker::take_over(sandbox)?;
     let own: IpAddr = attacker.node().machine().address().into();
-    let (service, web1) = (
-        SocketAddr::new(VIP.into(), 81),
-        SocketAddr::from(([192, 168, 56, 11], 80)),
-    );
+    let service = SocketAddr::new(VIP.into(), 81);
+    let web1 = SocketAddr::from(([192, 168, 56, 11], 80));
     let peer = IpAddr::from([192, 168, 56, 22]);
     let desired = |address, backend| DesiredState {
         frontends: vec![Frontend {

@@ -54,7 +54,8 @@ fn capabilities(process: Pid) -> Result<Vec<u64>, Box<dyn std::error::Error>> {
 fn only_launcher_and_guard_have_some_after_the_start(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let (daemon, guard) = (ha1.daemon()?, ha1.guard()?);
+    let daemon = ha1.daemon()?;
+    let guard = ha1.guard()?;
     assert!(
         fields(daemon, "CapPrm")?.len() > 5,
         "the daemon has its threads"
@@ -189,10 +190,8 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     const NOBODY: u32 = 65534;
-    let (theirs, private) = (
-        sandbox.folder().join("theirs"),
-        sandbox.folder().join("private"),
-    );
+    let theirs = sandbox.folder().join("theirs");
+    let private = sandbox.folder().join("private");
     fs::create_dir(&theirs)?;
     fs::DirBuilder::new().mode(0o700).create(&private)?;
     if chown(&theirs, Some(NOBODY), None).is_err() {
@@ -303,7 +302,8 @@ fn a_node_stops_and_continues_with_its_launcher(sandbox: Sandbox) -> Outcome {
 fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
+    let launcher = ha1.launcher()?;
+    let daemon = ha1.daemon()?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
     scene.lab.wait_for("another daemon", PATIENCE, || {
         ha1.daemon().is_ok_and(|other| other != daemon)

@@ -72,13 +72,13 @@ fn await_change(scene: &Scene, expected: usize) -> Outcome {
 
 fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
     await_change(&scene, 0)?;
-    let (before, began) = (transitions(ha1)? + transitions(ha2)?, Instant::now());
-    let (old, new) = (
-        fs::read(ha1.secret())?,
-        ha1.command().arg("secret").succeed()?.into_bytes(),
-    );
+    let before = transitions(ha1)? + transitions(ha2)?;
+    let began = Instant::now();
+    let old = fs::read(ha1.secret())?;
+    let new = ha1.command().arg("secret").succeed()?.into_bytes();
     assert_eq!(rotate(ha1, b"too short")?.wait()?.code(), Some(1));
     assert!(!next_secret_path(ha1.secret()).exists());
 

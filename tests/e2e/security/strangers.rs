@@ -195,7 +195,8 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
-    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
     let secret = wrong_secret(ha2)?;
     let monitor = lab.arp_monitor(vip)?;
     for _ in 0..ROUNDS {
@@ -223,10 +224,8 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
 fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let scene = start_with_a_third(sandbox)?;
     let ha3 = scene.node("ha3")?;
-    let (own, others) = (
-        format!("{name} = \"{address}\""),
-        format!("{name} = \"192.168.56.23\""),
-    );
+    let own = format!("{name} = \"{address}\"");
+    let others = format!("{name} = \"192.168.56.23\"");
     fs::write(ha3.config(), POST.replace(&own, &others))?;
     let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
@@ -400,10 +399,13 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
             (payload, (to, packet.port))
         })
         .collect();
-    let (is_over, sent) = (AtomicBool::new(false), AtomicU32::new(0));
+    let is_over = AtomicBool::new(false);
+    let sent = AtomicU32::new(0);
     thread::scope(|scope| -> Outcome {
         for half in forged.chunks(FORGED / 2) {
-            let (is_over, sent, socket) = (&is_over, &sent, &socket);
+            let is_over = &is_over;
+            let sent = &sent;
+            let socket = &socket;
             scope.spawn(move || {
                 let started = Instant::now();
                 for (payload, to) in half.iter().cycle() {

@@ -196,7 +196,8 @@ impl Cluster {
     /// Sends 10,000 requests on connections of their own. Each node has to get its share, within 20
     /// %.
     pub(crate) fn assert_even_shares(&self, nodes: &[usize]) -> Outcome {
-        let (before, targets) = (self.count("total", "web", nodes)?, self.targets(80));
+        let before = self.count("total", "web", nodes)?;
+        let targets = self.targets(80);
         let request_at_once = |count| -> io::Result<()> {
             let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
             let open = targets

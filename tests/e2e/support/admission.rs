@@ -68,7 +68,8 @@ fn cpu_ticks() -> (f64, f64) {
     // A process with a lower priority makes room for the tests, unless they have a low one
     // themselves.
     let outranks_nice = getpriority_process(None).is_ok_and(|niceness| niceness <= 0);
-    let (mut free, mut all) = (0.0, 0.0);
+    let mut free = 0.0;
+    let mut all = 0.0;
     for line in fs::read_to_string("/proc/stat").unwrap_or_default().lines() {
         let mut words = line.split_whitespace();
         let core = words

@@ -27,7 +27,8 @@ pub(crate) fn await_problem(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -
 
 /// Waits until a node lists a problem, which may be only a note.
 pub(crate) fn await_listed(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -> Outcome {
-    let (node, mut last) = (lab.node(node)?, Vec::new());
+    let node = lab.node(node)?;
+    let mut last = Vec::new();
     let found = lab.wait_for(
         &format!("{} to report {kind} with {parts:?}", node.name()),
         PATIENCE,
@@ -47,7 +48,8 @@ pub(crate) fn await_listed(lab: &Lab, node: &str, kind: &str, parts: &[&str]) ->
 /// Waits until these nodes report no problem.
 pub(crate) fn await_none(lab: &Lab, nodes: &[&str]) -> Outcome {
     for name in nodes {
-        let (node, mut last) = (lab.node(name)?, Vec::new());
+        let node = lab.node(name)?;
+        let mut last = Vec::new();
         let result = lab.wait_for(&format!("{name} to have no problem"), PATIENCE, || {
             node.command().arg("status").output().is_ok_and(|output| {
                 last = output.stdout;

@@ -45,7 +45,8 @@ impl Packet {
                 .first_chunk::<4>()
                 .map(|a| Ipv4Addr::from(*a))
         };
-        let (from, to) = (address(12)?, address(16)?);
+        let from = address(12)?;
+        let to = address(16)?;
         let whole = bytes.get(..u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?]).into())?;
         let inner = whole.get(usize::from(bytes[0] & 0x0f) * 4..)?;
         let port = u16::from_be_bytes([*inner.get(2)?, *inner.get(3)?]);

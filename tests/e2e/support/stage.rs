@@ -108,7 +108,8 @@ impl Stage {
         listen("web1", 81, Behaviour::Healthy)?;
         listen("web1", 82, Behaviour::Unavailable)?;
         let app2 = listen("web2", 81, Behaviour::Healthy)?;
-        let (interval, timeout) = (Duration::from_millis(50), Duration::from_secs(2));
+        let interval = Duration::from_millis(50);
+        let timeout = Duration::from_secs(2);
         let client = |port| {
             lab.client(ClientPlan {
                 target: (VIP, port).into(),

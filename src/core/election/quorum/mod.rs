@@ -115,9 +115,12 @@ impl Quorum {
         } = Self::new(self.me, self.expected_nodes, vips, timing, now);
         if grant_time != self.grant_time {
             // The grants that this node has can expire before its next regular request.
-            (self.requested_at, self.attempts, self.urgent_until) = (None, 0, now + grant_time * 2);
+            self.requested_at = None;
+            self.attempts = 0;
+            self.urgent_until = now + grant_time * 2;
         }
-        (self.grant_time, self.request_interval) = (grant_time, request_interval);
+        self.grant_time = grant_time;
+        self.request_interval = request_interval;
         let before = std::mem::replace(&mut self.vips, vips);
         self.keep_votes(before, now);
     }
@@ -301,7 +304,8 @@ impl Quorum {
             return None;
         }
         self.last_stamp = self.next_stamp(now);
-        let (requested_at, valid_for) = (self.last_stamp.as_nanos(), self.grant_time);
+        let requested_at = self.last_stamp.as_nanos();
+        let valid_for = self.grant_time;
         let own_vote = Vote {
             until: self.grant_end(now, valid_for),
             expected_nodes: self.expected_nodes,
@@ -377,10 +381,8 @@ impl Quorum {
         let Some(requested_at) = self.requested_at else {
             return false;
         };
-        let (end, needed) = (
-            self.grant_end(requested_at, self.grant_time),
-            self.needed(now),
-        );
+        let end = self.grant_end(requested_at, self.grant_time);
+        let needed = self.needed(now);
         self.requested_votes().all(|votes| {
             votes
                 .granted_until(needed)

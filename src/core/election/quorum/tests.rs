@@ -68,7 +68,8 @@ fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
 
 #[test]
 fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
-    let (mut one, mut two) = (node(1, 3), node(2, 3));
+    let mut one = node(1, 3);
+    let mut two = node(2, 3);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
     assert!(!has_majority(&one, at(0)), "only its own vote");
@@ -130,7 +131,8 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
 
 #[test]
 fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
-    let (mut one, mut voter) = (node(1, 3), node(3, 3));
+    let mut one = node(1, 3);
+    let mut voter = node(3, 3);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     let request = next_request(&mut one, at(0));
     let late_grant = voter
@@ -157,7 +159,8 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
 
 #[test]
 fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
-    let (mut one, mut voter) = (node(1, 3), node(3, 3));
+    let mut one = node(1, 3);
+    let mut voter = node(3, 3);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     one.next_request(at(0), false);
     one.set_intent(VIP, Intent::None, 1, at(10));
@@ -192,7 +195,8 @@ fn grants_are_not_given_back_after_a_hold() {
 
 #[test]
 fn the_largest_configured_number_of_nodes_counts() {
-    let (mut one, mut two) = (node(1, 3), node(2, 5));
+    let mut one = node(1, 3);
+    let mut two = node(2, 5);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!((one.expected_nodes(at(0)), one.needed(at(0))), (5, 3));
@@ -203,7 +207,8 @@ fn the_largest_configured_number_of_nodes_counts() {
 
 #[test]
 fn a_member_has_one_vote_however_often_it_grants() {
-    let (mut one, mut two) = (node(1, 5), node(2, 5));
+    let mut one = node(1, 5);
+    let mut two = node(2, 5);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     for n in 0..5 {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
@@ -222,7 +227,8 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
         assert_eq!(one.request_due_at(at(requested)), Some(at(due)));
     }
 
-    let (mut one, mut two) = (node(1, 3), node(2, 3));
+    let mut one = node(1, 3);
+    let mut two = node(2, 3);
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
@@ -247,7 +253,8 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 
 #[test]
 fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before() {
-    let (mut one, mut two) = (node(1, 3), node(2, 3));
+    let mut one = node(1, 3);
+    let mut two = node(2, 3);
     assert_eq!(one.next_request(at(0), true), None, "it needs no votes");
     one.set_intent(VIP, Intent::Hold, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
@@ -287,7 +294,8 @@ fn a_grant_with_an_impossible_time_does_not_count() {
 
 #[test]
 fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
-    let (mut one, mut voter) = (node(1, 3), node(3, 3));
+    let mut one = node(1, 3);
+    let mut voter = node(3, 3);
     one.set_intent(VIP, Intent::Hold, 1, at(0));
     let old = next_request(&mut one, at(0));
     one.record_resignation(MemberId(1), VIP, 1);

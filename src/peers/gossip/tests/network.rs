@@ -199,7 +199,8 @@ pub(super) fn start_with(
     number: u8,
     change: impl FnOnce(&mut Identity, &mut u64),
 ) -> Peer {
-    let (mut settings, mut clock) = (settings(number), 1_800_000_000_000);
+    let mut settings = settings(number);
+    let mut clock = 1_800_000_000_000;
     change(&mut settings, &mut clock);
     let name = settings.name.clone();
     let reports = Arc::new(Mutex::new(Reports::default()));
@@ -209,7 +210,8 @@ pub(super) fn start_with(
         other => lock(&kept).others.push(other),
     });
     let own = Arc::new(Mutex::new(settings.address));
-    let (wire, from) = (Arc::clone(network), Arc::clone(&own));
+    let wire = Arc::clone(network);
+    let from = Arc::clone(&own);
     let send = Box::new(move |datagram: &[u8], to| {
         let from = *lock(&from);
         wire.send(from, to, datagram);

@@ -30,7 +30,8 @@ impl Node {
         let gossip = Arc::new(Gossip::start(settings, send, report).unwrap());
         gossip.set_peers(peers.iter().copied());
         gossip.publish([(STATE.into(), "up".into())]);
-        let (receiving, handle) = (socket.try_clone().unwrap(), Arc::clone(&gossip));
+        let receiving = socket.try_clone().unwrap();
+        let handle = Arc::clone(&gossip);
         let driver = thread::spawn(move || {
             let mut buffer = vec![0; 65_536];
             // An empty datagram stops the thread.

@@ -215,10 +215,8 @@ impl Batch {
     }
 
     pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
-        let (message, harmless) = (
-            RouteNetlinkMessage::DelRoute(message),
-            &[libc::ESRCH, libc::EOPNOTSUPP],
-        );
+        let message = RouteNetlinkMessage::DelRoute(message);
+        let harmless = &[libc::ESRCH, libc::EOPNOTSUPP];
         self.changes.push(Change {
             address: ANY_ROUTE,
             route: Some(route),
@@ -557,7 +555,9 @@ mod tests {
         batch.lease(7, ip("192.0.2.1"));
         batch.connect(7, ip("192.0.2.1"), 24);
         batch.remove(7, ip("2001:db8::1"));
-        let (bytes, mut at, mut flags) = (encode(&batch.changes), 0, Vec::new());
+        let bytes = encode(&batch.changes);
+        let mut at = 0;
+        let mut flags = Vec::new();
         while let Some(header) = bytes.get(at..).and_then(|rest| rest.first_chunk::<12>()) {
             let number =
                 |from: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| header[from + byte]));

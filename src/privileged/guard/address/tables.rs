@@ -147,7 +147,8 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 fn rule(message: &RuleMessage) -> Option<(IpAddr, u32)> {
-    let (mut source, mut table) = (None, None);
+    let mut source = None;
+    let mut table = None;
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Source(address) => source = Some(*address),

@@ -81,7 +81,8 @@ pub(in crate::guard) fn start(batch: &mut Batch) {
         settings,
     )])];
     let mut message = link_message([LinkAttribute::AfSpecUnspec(settings)]);
-    (message.header.flags, message.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+    message.header.flags = LinkFlags::Up;
+    message.header.change_mask = LinkFlags::Up;
     batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
 }
 
@@ -123,7 +124,8 @@ pub(in crate::guard) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpA
 fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
     let mut message = neighbour_message(interface, peer, mac);
     message.header.family = AddressFamily::Bridge;
-    (message.header.state, message.header.flags) = (NeighbourState::Permanent, NeighbourFlags::Own);
+    message.header.state = NeighbourState::Permanent;
+    message.header.flags = NeighbourFlags::Own;
     message
 }
 
@@ -162,7 +164,8 @@ pub(in crate::guard) fn stop_accepting(batch: &mut Batch, interface: u32, vip: I
 
 fn local_route(interface: u32, vip: IpAddr) -> RouteMessage {
     let mut message = route_message(interface, vip, host_prefix(vip));
-    (message.header.table, message.header.kind) = (LOCAL_TABLE, RouteType::Local);
+    message.header.table = LOCAL_TABLE;
+    message.header.kind = RouteType::Local;
     message.header.scope = RouteScope::Host;
     message
         .attributes

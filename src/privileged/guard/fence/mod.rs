@@ -118,8 +118,8 @@ impl Fence {
         match self.change(|_| table).await {
             Ok(()) => (self.missing, self.install_at) = (None, None),
             Err(error) => {
-                (self.missing, self.install_at) =
-                    (Some(explain(&error)), Some(now + RETRY_INTERVAL));
+                self.missing = Some(explain(&error));
+                self.install_at = Some(now + RETRY_INTERVAL);
             }
         }
     }
@@ -133,7 +133,8 @@ impl Fence {
     }
 
     fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
-        (self.check, self.restoration) = (None, None);
+        self.check = None;
+        self.restoration = None;
         let covered = links.iter().filter(|link| link.needs_fence);
         self.interfaces = covered
             .map(|link| (link.index, link.name.clone()))
@@ -202,7 +203,8 @@ impl Fence {
         }
         // If this fails, the fence opens on its own some seconds later.
         let _ = self.change(Table::remove).await;
-        (self.missing, self.install_at) = (Some(reason), None);
+        self.missing = Some(reason);
+        self.install_at = None;
     }
 
     /// The port that the kernel names in its events of the fence's own changes.
@@ -230,7 +232,8 @@ impl Fence {
         // The other program may have loaded a saved copy, which would block the VIPs of its time.
         self.requests.send(self.table.remove().encode());
         let reason = "another program removes the table again and again".into();
-        (self.missing, self.install_at) = (Some(reason), Some(now + RETRY_INTERVAL));
+        self.missing = Some(reason);
+        self.install_at = Some(now + RETRY_INTERVAL);
         false
     }
 

@@ -265,7 +265,8 @@ impl Table {
 /// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that
 /// claim it.
 fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
-    let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
+    let packets = format!("vip{number}");
+    let claims = format!("claim{number}");
     let if_held = |rule: Rule| rule.load_key(number).in_set("held");
     batch.add_chain(&packets, "drop if held, but not open");
     let if_closed = if_held(Rule::new())

@@ -28,12 +28,14 @@ pub(super) struct Connections {
 impl Connections {
     pub(super) fn order(&mut self, vip: VipId, reset: Reset, daemon_user: u32) {
         let ordered = self.ordered.entry(vip).or_default();
-        (*ordered, self.daemon_user) = (reset.max(*ordered), Some(daemon_user));
+        *ordered = reset.max(*ordered);
+        self.daemon_user = Some(daemon_user);
     }
 
     pub(super) fn start_if_ordered(&mut self, vips: &[GuardedVip]) {
         if self.running.is_none() && !self.ordered.is_empty() {
-            let (ordered, daemon_user) = (std::mem::take(&mut self.ordered), self.daemon_user);
+            let ordered = std::mem::take(&mut self.ordered);
+            let daemon_user = self.daemon_user;
             let orders = vips.iter().filter_map(|vip| {
                 // On a node without the addresses, all clients of the VIP look stranded.
                 let reset = ordered.get(&vip.config.id).map(|reset| {

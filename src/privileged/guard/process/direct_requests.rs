@@ -75,7 +75,8 @@ impl DirectRequests {
         now: Time,
     ) -> Vec<(IpAddr, Target)> {
         if now >= self.period_ends_at {
-            (self.period_ends_at, self.sent_in_period) = (now + PERIOD, 0);
+            self.period_ends_at = now + PERIOD;
+            self.sent_in_period = 0;
         }
         let mut requests = Vec::new();
         for is_version in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
@@ -122,7 +123,8 @@ mod tests {
             (IpAddr::from([192, 0, 2, 254]), None),
             ("fe80::1".parse().expect("an address"), None),
         ];
-        let (mut requests, mut all) = (DirectRequests::default(), BTreeSet::new());
+        let mut requests = DirectRequests::default();
+        let mut all = BTreeSet::new();
         for (after_ms, to_others) in [
             (0, 128),
             (10, 128),

@@ -134,7 +134,8 @@ impl Firewall {
     /// Removes the fence for good: because the guard ends, or because no beacons leave the
     /// interface `blocked`.
     pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
-        let (group, port) = (beacon::GROUP, beacon::PORT);
+        let group = beacon::GROUP;
+        let port = beacon::PORT;
         let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
             format!(
                 "beacons (UDP to {group} port {port}) do not leave through {name}: check the firewall rules"
@@ -313,7 +314,8 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
 fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
     let mut moves = Moves::default();
     for (at, vip) in vips.iter().enumerate() {
-        let (addresses, interface) = (vip.config.addresses.iter(), interfaces.of(at));
+        let addresses = vip.config.addresses.iter();
+        let interface = interfaces.of(at);
         if vip.is_hidden() {
             moves
                 .draining

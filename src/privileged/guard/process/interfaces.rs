@@ -172,7 +172,8 @@ impl Interface {
         };
         let sources: Vec<IpAddr> = own.iter().map(|address| address.ip).collect();
         open.neighbours.set_sources(link.mac, &sources);
-        (open.link, open.own) = (link, own);
+        open.link = link;
+        open.own = own;
         self.open = Some(open);
         Ok(())
     }
@@ -316,7 +317,8 @@ impl Interfaces {
         kernel: Kernel,
         reporter: Reporter,
     ) -> Result<Self, KernelError> {
-        let (mut all, mut vips) = (Vec::<Interface>::new(), Vec::new());
+        let mut all = Vec::<Interface>::new();
+        let mut vips = Vec::new();
         for vip in &config.vips {
             let interface = all
                 .iter()
@@ -434,8 +436,9 @@ impl Interfaces {
             vips.iter()
                 .any(|vip| vip.config.addresses.contains(address))
         };
-        let (was_up, former_index, former_mac) =
-            (interface.is_up(), interface.index(), interface.mac());
+        let was_up = interface.is_up();
+        let former_index = interface.index();
+        let former_mac = interface.mac();
         if let Err(error) = interface.adapt(link, addresses, *node, is_vip) {
             report(&interface.name, error);
         }
@@ -470,7 +473,8 @@ impl Interfaces {
         self.recheck_at = None;
         for vip in &mut self.vips {
             let interface = &self.all[vip.interface];
-            let (state, mac) = (interface.state_for(&vip.config.addresses), interface.mac());
+            let state = interface.state_for(&vip.config.addresses);
+            let mac = interface.mac();
             let next = match state {
                 LinkState::Up => interface.loss_counts_at(now),
                 _ => Some(now + RECHECK_INTERVAL),

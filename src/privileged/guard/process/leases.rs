@@ -109,8 +109,9 @@ impl Leases {
             tunnel::lease_anchor(&mut batch, interfaces.of(*routed).index());
         }
         for at in vips.iter().copied() {
-            let (vip, lease, interface) =
-                (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
+            let vip = &guard.vips()[at];
+            let lease = &mut self.vips[at];
+            let interface = interfaces.of(at);
             let mut addresses = vip.config.addresses.clone();
             // An interface that can have none is about to lose the VIP, or to get its own addresses
             // back.

@@ -76,7 +76,8 @@ impl GuardProcess {
     /// Runs until the daemon is gone.
     async fn run(mut self, changes: impl Stream<Item = Change> + Unpin) -> io::Result<()> {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
-        let (mut network_readable, mut rules_changed) = (true, true);
+        let mut network_readable = true;
+        let mut rules_changed = true;
         loop {
             self.read_orders().await?;
             if self.has_ended {
@@ -127,7 +128,8 @@ impl GuardProcess {
             } else {
                 deadline.since(now())
             };
-            (network_readable, rules_changed) = (more, false);
+            network_readable = more;
+            rules_changed = false;
             tokio::select! {
                 biased;
                 ready = self.orders.readable() => { ready?.clear_ready(); }

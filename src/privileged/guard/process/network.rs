@@ -116,7 +116,9 @@ pub(super) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,
 ) -> (Vec<Event>, bool) {
-    let (mut events, mut claims, mut more) = (Vec::new(), BTreeSet::new(), false);
+    let mut events = Vec::new();
+    let mut claims = BTreeSet::new();
+    let mut more = false;
     for (at, interface) in interfaces.all.iter().enumerate() {
         let Some(open) = &interface.open else {
             continue;

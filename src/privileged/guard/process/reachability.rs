@@ -120,8 +120,8 @@ impl ReachabilityWatch {
         if now() < self.round_ends_at {
             return;
         }
-        let (mut is_any_unclear, reported_gateways) =
-            (false, std::mem::take(&mut self.reported_gateways));
+        let mut is_any_unclear = false;
+        let reported_gateways = std::mem::take(&mut self.reported_gateways);
         for (at, interface) in interfaces.all.iter().enumerate() {
             let Some(open) = &interface.open else {
                 continue;
@@ -360,7 +360,8 @@ impl Reachability {
             Some(latest) => {
                 self.silent = 0;
                 if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ROUNDS {
-                    (self.chosen, self.chosen_silent) = (Some(latest.address), 0);
+                    self.chosen = Some(latest.address);
+                    self.chosen_silent = 0;
                 }
             }
             None => self.silent = self.silent.saturating_add(1),
@@ -381,7 +382,8 @@ impl Reachability {
     /// The machines to ask in the next round, with their MAC addresses if the packet should go to
     /// them alone.
     fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
-        let (is_silent, chosen) = (self.silent > 0, self.chosen);
+        let is_silent = self.silent > 0;
+        let chosen = self.chosen;
         // A machine may have got another MAC address.
         let by_broadcast = self.silent % 2 == 1;
         self.known

@@ -80,7 +80,8 @@ impl Routing {
     /// Starts to read the tables and to correct the rules. The loop goes on meanwhile.
     pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
         if self.deadline().is_some_and(|at| now() >= at) {
-            (self.read_at, self.is_outdated) = (now(), false);
+            self.read_at = now();
+            self.is_outdated = false;
             // The answers of a VIP with a route leave as those of the node do, and never through
             // the tunnel.
             let networks = interfaces
@@ -105,7 +106,8 @@ impl Routing {
         let result = running
             .await
             .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        (self.running, self.has_result) = (None, true);
+        self.running = None;
+        self.has_result = true;
         let failure = match result {
             Ok(survey) => {
                 self.survey = survey;
@@ -174,7 +176,8 @@ async fn survey(
             &tables, *interface, vips, table,
         ));
     }
-    let (present, mut batch) = (source_routing::present(&tables, &numbers), Batch::default());
+    let present = source_routing::present(&tables, &numbers);
+    let mut batch = Batch::default();
     needed
         .difference(&present)
         .for_each(|entry| batch.add_source_routing(*entry));
@@ -194,7 +197,8 @@ async fn survey(
         .filter_map(|(interface, gateway)| Some((*interface, (*gateway)?)))
         .chain(copied)
         .collect();
-    let (has_rules, refused) = (!needed.is_empty(), kernel.apply(batch).await);
+    let has_rules = !needed.is_empty();
+    let refused = kernel.apply(batch).await;
     Ok(Survey {
         gateways,
         neighbours: tables.neighbours,

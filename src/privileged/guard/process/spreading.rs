@@ -173,8 +173,8 @@ impl Spreading {
                         reporter.add(&Report::Vip(vip.config.id, VipReport::Reached(is_reached)));
                     }
                 }
-                (self.step, self.step_at) =
-                    (Step::Send, now() + LEASE_RENEWAL.saturating_sub(STEP * 2));
+                self.step = Step::Send;
+                self.step_at = now() + LEASE_RENEWAL.saturating_sub(STEP * 2);
             }
         }
     }

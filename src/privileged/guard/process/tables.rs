@@ -40,10 +40,8 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
-        let (requests, changes) = (
-            Requests::start("tables", Some(NETFILTER)),
-            watch_changes().ok(),
-        );
+        let requests = Requests::start("tables", Some(NETFILTER));
+        let changes = watch_changes().ok();
         Self {
             instance: TableName::of_instance(instance),
             reporter,

@@ -60,7 +60,9 @@ const TAKEOVER: Takeover<'static> = Takeover {
 
 #[test]
 fn the_spans_of_all_nodes_are_one_trace_with_one_root() {
-    let ((new, at_new), (old, at_old), (other, at_other)) = (node("ha2"), node("ha1"), node("ha3"));
+    let (new, at_new) = node("ha2");
+    let (old, at_old) = node("ha1");
+    let (other, at_other) = node("ha3");
     new.failover(
         &TAKEOVER,
         &transition(VipState::Active),

@@ -235,7 +235,8 @@ impl Stage {
     }
 
     fn verdicts_of_keepalived(&self) -> Verdicts {
-        let (mut verdicts, mut priorities) = (Verdicts::new(), BTreeMap::new());
+        let mut verdicts = Verdicts::new();
+        let mut priorities = BTreeMap::new();
         for line in self.log().lines() {
             let words: Vec<&str> = line
                 .split([' ', '(', ')'])
@@ -306,10 +307,8 @@ impl Stage {
         let list = |name: &str| status[name].as_array().into_iter().flatten();
         let mut verdicts = Verdicts::new();
         for service in list("services") {
-            let (name, backend) = (
-                service["name"].as_str().unwrap_or_default(),
-                &service["backends"][0],
-            );
+            let name = service["name"].as_str().unwrap_or_default();
+            let backend = &service["backends"][0];
             // The name of a virtual server has its port.
             let number = name
                 .split('-')
@@ -353,13 +352,12 @@ impl Stage {
     ) {
         let mut differences = Vec::new();
         let mut agree = || {
-            let (ours, theirs) = (self.verdicts_of_chinthe(), original(self));
+            let ours = self.verdicts_of_chinthe();
+            let theirs = original(self);
             differences.clear();
             for (number, (text, verdict)) in expected.iter().enumerate() {
-                let (ours, theirs) = (
-                    ours.get(&format!("r{number}")),
-                    theirs.get(&format!("r{number}")),
-                );
+                let ours = ours.get(&format!("r{number}"));
+                let theirs = theirs.get(&format!("r{number}"));
                 let is_right = ours == theirs && ours.is_some_and(|(found, _)| found == verdict);
                 let difference = (!is_right).then(|| {
                     format!("expected {verdict:?}: chinthe {ours:?}, original {theirs:?}")
@@ -385,11 +383,9 @@ impl Stage {
         start: impl FnOnce(&[(&str, u16)]) -> Outcome,
     ) -> Outcome {
         let machine = |name| self.lab.machine(name);
-        let (web1, web2, clients) = (
-            machine("web1")?,
-            machine("web2")?,
-            [machine("ha1")?, machine("ha2")?],
-        );
+        let web1 = machine("web1")?;
+        let web2 = machine("web2")?;
+        let clients = [machine("ha1")?, machine("ha2")?];
         let tls = script::tls_config(&self.folder.join("tls.pem"))?;
         let sections: Vec<(&str, u16)> = rows
             .iter()

@@ -94,7 +94,8 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    let (folder, log) = (&stage.folder, stage.folder.join("nginx.log"));
+    let folder = &stage.folder;
+    let log = stage.folder.join("nginx.log");
     fs::write(folder.join("nginx.conf"), NGINX)?;
     let mut nginx = stage.lab.machine("web1")?.command("nginx");
     let server = run(
@@ -209,7 +210,8 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         return Ok(());
     };
     let stage = Stage::new(sandbox)?;
-    let (web1, folder) = (stage.lab.machine("web1")?, stage.folder.join("postgres"));
+    let web1 = stage.lab.machine("web1")?;
+    let folder = stage.folder.join("postgres");
     fs::create_dir(&folder)?;
     fs::copy(stage.folder.join("tls.pem"), folder.join("tls.pem"))?;
     let access = "local all all trust\nhost sameuser monitor all scram-sha-256\nhost all postgres all trust\nhostssl all secure all trust\n";
@@ -278,7 +280,8 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    let (web1, folder) = (stage.lab.machine("web1")?, stage.folder.display());
+    let web1 = stage.lab.machine("web1")?;
+    let folder = stage.folder.display();
     let common = format!(
         "--no-defaults --datadir={folder}/mariadb --innodb-log-file-size=4M --innodb-buffer-pool-size=8M --user=root --skip-name-resolve"
     );

@@ -50,10 +50,8 @@ pub(super) struct Server {
 /// authority for clients.
 #[expect(deprecated, reason = "the tests need no post-quantum algorithms")]
 pub(super) fn tls_config(file: &Path) -> Result<Arc<ServerConfig>, Box<dyn Error>> {
-    let (provider, certificate) = (
-        Arc::new(rustls::crypto::ring::default_provider()),
-        CertificateDer::from_pem_file(file)?,
-    );
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let certificate = CertificateDer::from_pem_file(file)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider))
@@ -144,7 +142,8 @@ impl Server {
     }
 
     fn talk(&self, socket: &TcpStream, client: SocketAddr, number: usize) -> String {
-        let (mut handshake, mut received) = (String::new(), Vec::new());
+        let mut handshake = String::new();
+        let mut received = Vec::new();
         // The client can end the connection at any time, also with a reset.
         let _ = self.act(
             socket,
@@ -196,10 +195,8 @@ impl Server {
                     let mut tls =
                         StreamOwned::new(ServerConnection::new(Arc::clone(&self.tls))?, socket);
                     let outcome = tls.conn.complete_io(&mut tls.sock);
-                    let (name, protocol) = (
-                        tls.conn.server_name(),
-                        tls.conn.alpn_protocol().map(String::from_utf8_lossy),
-                    );
+                    let name = tls.conn.server_name();
+                    let protocol = tls.conn.alpn_protocol().map(String::from_utf8_lossy);
                     *handshake = format!(
                         "TLS {name:?} {protocol:?} {} ",
                         tls.conn.peer_certificates().is_some()
