@@ -196,7 +196,7 @@ fn options_have_the_documented_defaults() {
         ..
     } = config;
     assert_eq!(cluster.secret_file.to_str(), Some("/etc/chinthe/secret"));
-    assert_eq!(cluster.majority_of, None);
+    assert!(!cluster.needs_majority);
     assert!(cluster.nodes.is_empty());
     assert_eq!(
         admin.listen.map(|at| at.to_string()).as_deref(),
@@ -663,4 +663,12 @@ fn a_file_with_removed_options_loads_with_a_warning_for_each() {
         warnings[0].message,
         "`proxy.spin` was removed in 0.3.0, and has no effect"
     );
+}
+
+#[test]
+fn an_address_owner_is_refused_with_a_majority() {
+    let owner = with("ha1 = 101", "ha1 = 255");
+    valid(&owner);
+    let text = owner.replace("[cluster.nodes]", "quorum = 'majority'\n[cluster.nodes]");
+    assert!(errors(&text).starts_with("error: F:18:12: priority 255 excludes `quorum"));
 }

@@ -541,8 +541,8 @@ listen = ["*:25"]
             ),
             (
                 "seeds = []",
-                "seeds = []\nquorum = \"majority\"\nexpected_nodes = 3",
-                "`cluster.expected_nodes`, `cluster.quorum`",
+                "seeds = []\nquorum = \"majority\"",
+                "`cluster.quorum`",
             ),
             (
                 "[[check]]",

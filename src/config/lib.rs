@@ -194,9 +194,8 @@ pub struct Cluster {
     pub seeds: Vec<Endpoint>,
     /// The file with the shared secret.
     pub secret_file: PathBuf,
-    /// With `quorum = "majority"`: the number of nodes in the complete cluster. `None` if a node
-    /// needs no grants, as with VRRP.
-    pub majority_of: Option<u16>,
+    /// `quorum = "majority"`: a holder needs the votes of more than half of `nodes`.
+    pub needs_majority: bool,
     /// Names of nodes that only vote.
     pub witness: Vec<String>,
     /// How long a daemon may be silent while its kernel answers.

@@ -137,7 +137,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
 
 fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) {
     let nodes = &config.cluster.nodes;
-    let Some(of) = config.cluster.majority_of else {
+    if !config.cluster.needs_majority {
         let keys = [
             key::CLUSTER_EXPECTED_NODES.setting,
             key::CLUSTER_WITNESS.setting,
@@ -151,11 +151,11 @@ fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) 
             );
         }
         return;
-    };
-    let span = cluster.span_of(key::CLUSTER_EXPECTED_NODES);
+    }
+    let of = nodes.len();
+    let span = cluster.span_of(key::CLUSTER_QUORUM);
     if of == 2 {
-        let message =
-            "with 2 expected nodes, the loss of either one leaves no majority and no holder";
+        let message = "with 2 nodes, the loss of either one leaves no majority and no holder";
         let hint = "add a third node, for example a `witness`, or use `quorum = \"none\"`";
         findings.lint(&span, message, hint);
     } else if of.is_multiple_of(2) {
@@ -176,7 +176,7 @@ fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) 
             findings.lint(&witness.span, message, format!("did you mean `{meant}`?"));
         }
     }
-    if witnesses.len() >= usize::from(of) {
+    if witnesses.len() >= of {
         let message = "all nodes are witnesses, so none can hold a virtual IP";
         findings.lint(
             &cluster.span_of(key::CLUSTER_WITNESS),

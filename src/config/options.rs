@@ -292,15 +292,15 @@ settings! {
     CLUSTER_SECRET_FILE: PathBuf = "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
-        "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the grants of more than half of `expected_nodes`; the smaller side has no holder.";
-    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, super::MAX_NODES as i64), Commented("3"), Restart,
-        "With `quorum = \"majority\"`: the number of nodes in the complete cluster, witnesses included.";
+        "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the grants of more than half of the nodes in `[cluster.nodes]`; the smaller side has no holder.";
+    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, super::MAX_NODES as i64), Commented("3"), Reload,
+        "Not needed. With `quorum = \"majority\"` it has to be the number of nodes in `[cluster.nodes]`.";
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";
     CLUSTER_HANG_TIMEOUT: Duration = "cluster.hang_timeout", Kind::Duration(SHORTEST_HANG_TIMEOUT, LONGEST_HANG_TIMEOUT), Default("\"2s\""), Reload,
         "How long a daemon may be silent while its kernel answers, before its virtual IPs move. A dead machine or a killed daemon is replaced at once. With `quorum = \"majority\"` this is also about the length of a grant, so a dead machine is replaced only after this time.";
     CLUSTER_NODES: PerNode<IpAddr> = "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
-        "Names and addresses of nodes. A node that is not listed uses its hostname, and may join, too.";
+        "Names and addresses of nodes. A node that is not listed uses its hostname, and may join, too. With `quorum = \"majority\"` only the listed nodes vote and hold virtual IPs, and the list changes by one node at a time.";
 
     ADMIN: Table = "admin", Kind::Table, Optional(""), Reload,
         "The HTTP server for metrics, status and commands.";

@@ -123,11 +123,15 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
             "divide the nodes into several clusters",
         );
     }
+    let needs_majority = section.get(key::CLUSTER_QUORUM) == QuorumKind::Majority;
+    if needs_majority {
+        check_voters(section, nodes.len(), findings);
+    }
     Cluster {
         name: section.get(key::CLUSTER_NAME),
         seeds: seeds(section, findings),
         secret_file: section.get(key::CLUSTER_SECRET_FILE),
-        majority_of: majority_of(section, nodes.len(), findings),
+        needs_majority,
         witness: section.get(key::CLUSTER_WITNESS),
         hang_timeout: section.get(key::CLUSTER_HANG_TIMEOUT),
         nodes: section.get(key::CLUSTER_NODES).nodes,
@@ -153,28 +157,22 @@ fn seeds(section: &Section, findings: &mut Findings<'_>) -> Vec<Endpoint> {
         .collect()
 }
 
-fn majority_of(section: &Section, named: usize, findings: &mut Findings<'_>) -> Option<u16> {
-    if section.get(key::CLUSTER_QUORUM) == QuorumKind::None {
-        return None;
-    }
-    if !section.mentions(key::CLUSTER_EXPECTED_NODES) {
-        let message = "`cluster.quorum`: a majority needs `expected_nodes`";
-        let hint = format!("for example `expected_nodes = {}`", named.max(3));
-        findings.absence(&section.span_of(key::CLUSTER_QUORUM), message, hint);
-    }
-    let of = section.get(key::CLUSTER_EXPECTED_NODES).unwrap_or(u16::MAX);
-    if usize::from(of) < named {
-        // With too small a number, two separate groups could each have a majority.
-        let message = format!(
-            "`cluster.expected_nodes`: {of} is fewer than the {named} nodes of `[cluster.nodes]`"
+/// `named` is the number of nodes in `[cluster.nodes]`.
+fn check_voters(section: &Section, named: usize, findings: &mut Findings<'_>) {
+    let expected = section.get(key::CLUSTER_EXPECTED_NODES);
+    if named == 0 {
+        findings.absence(
+            &section.span_of(key::CLUSTER_QUORUM),
+            "`cluster.quorum`: a majority needs the list of its voters",
+            "list all nodes in `[cluster.nodes]`, also witnesses",
         );
+    } else if let Some(expected) = expected.filter(|count| usize::from(*count) != named) {
         findings.problem(
             &section.span_of(key::CLUSTER_EXPECTED_NODES),
-            message,
-            format!("use {named} or more"),
+            format!("`cluster.expected_nodes` is {expected}, but `[cluster.nodes]` has {named}"),
+            "list all nodes in `[cluster.nodes]`, and remove `expected_nodes`",
         );
     }
-    Some(of)
 }
 
 fn metrics(section: &Section) -> Metrics {

@@ -192,7 +192,7 @@ pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
         .map(|section| vip(section, &known, findings))
         .collect();
     join_groups(&mut vips, sections, findings);
-    no_vrrp_by_majority(file, findings);
+    no_holder_without_votes(file, &vips, findings);
     not_too_many_vips(file, findings);
     not_too_many_routes(file, findings);
     unique_vip_addresses(file, findings);
@@ -451,19 +451,22 @@ fn check_member(vip: &Vip, leader: &Vip, section: &Section, findings: &mut Findi
     }
 }
 
-/// A VRRP neighbour would hold the VIP without the grants of a majority.
-fn no_vrrp_by_majority(file: &Section, findings: &mut Findings<'_>) {
+/// A VRRP neighbour and an address owner would answer for the VIP without the grants of a majority.
+fn no_holder_without_votes(file: &Section, vips: &[Vip], findings: &mut Findings<'_>) {
     if file.section(key::CLUSTER).get(key::CLUSTER_QUORUM) == QuorumKind::None {
         return;
     }
-    for vip in file
-        .sections(key::VIP)
-        .iter()
-        .filter(|vip| vip.mentions(key::VIP_VRRP))
-    {
-        let message = "`vip.vrrp` excludes `quorum = \"majority\"`";
-        let hint = "a VRRP neighbour needs no grants: use `quorum = \"none\"`";
-        findings.problem(&vip.span_of(key::VIP_VRRP), message, hint);
+    for (section, vip) in file.sections(key::VIP).iter().zip(vips) {
+        if section.mentions(key::VIP_VRRP) {
+            let message = "`vip.vrrp` excludes `quorum = \"majority\"`";
+            let hint = "a VRRP neighbour needs no grants: use `quorum = \"none\"`";
+            findings.problem(&section.span_of(key::VIP_VRRP), message, hint);
+        }
+        if vip.has_address_owner() {
+            let message = "priority 255 excludes `quorum = \"majority\"`";
+            let hint = "a node answers for its own address without grants: use a free address, and a priority from 1 to 254";
+            findings.problem(&section.span_of(key::VIP_PRIORITY), message, hint);
+        }
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
     let is_granted = |vip: &VipInstance| {
         node.quorum
             .as_ref()
-            .is_none_or(|quorum| quorum.granted_until(vip.id(), now) >= fence_closes_at)
+            .is_none_or(|quorum| quorum.granted_until(vip.id()) >= fence_closes_at)
     };
     held.peek().is_some() && held.all(is_granted)
 }
@@ -206,6 +206,8 @@ impl Advertiser {
                 .collect(),
             last_seen: node.members.last_seen(now),
             findings: node.paths.findings.clone(),
+            voters: node.settings.voters.clone().unwrap_or_default(),
+            can_vote: node.can_vote,
         }
     }
 }
@@ -321,7 +323,7 @@ mod tests {
                 version: String::new(),
                 sync_timeout: Duration::ZERO,
                 config: [0; 8],
-                majority_of: None,
+                voters: None,
                 hang_timeout: Duration::from_millis(250),
                 witness: false,
                 expected_peers: 0,

@@ -72,7 +72,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::connections::Transfers;
-pub use self::election::quorum::Quorum;
+pub use self::election::quorum::{ChangeError, KnownLists, Quorum, Voters};
 pub use self::event::{Claimant, Input, LinkState, Output};
 pub use self::ids::{BackendId, CheckId, MemberId, PortId, ServiceId, VipId};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
@@ -150,7 +150,8 @@ impl Core {
         }
     }
 
-    /// Applies new settings. The node and its kind of quorum have to be the same.
+    /// Applies new settings. The node and its kind of quorum have to be the same, and other voters
+    /// have to pass [`KnownLists::check_change`].
     ///
     /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
     /// gone. Services, backends and checks keep their state by id. New priorities, weights and
@@ -651,6 +652,12 @@ impl Core {
     /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
     pub fn is_ready(&self) -> bool {
         self.node.is_ready()
+    }
+
+    /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
+    /// `PROTOCOL.md`). Meanwhile it can hold a VIP with the votes of the others.
+    pub fn waits_to_vote(&self) -> bool {
+        self.quorum().is_some() && !self.node.can_vote
     }
 
     /// Whether the process can end: every VIP is released, and every resignation acknowledged.

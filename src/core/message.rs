@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::election::quorum::Voters;
 use super::ids::{MemberId, PortId, VipId};
 use super::reason::Reason;
 use super::transition::{Cause, Verdict, VipState};
@@ -84,6 +85,11 @@ pub struct Advertisement {
     pub last_seen: Vec<LastSeen>,
     /// What the sender's path checks have found out about other members.
     pub findings: Findings,
+    /// The voters in the sender's configuration. Empty if it needs no majority.
+    pub voters: Voters,
+    /// The sender grants votes: it needs a majority, and its wait after the start is over (R14 of
+    /// `PROTOCOL.md`).
+    pub can_vote: bool,
 }
 
 /// What a node was seen to do, for the comparison with other nodes.
@@ -257,6 +263,8 @@ pub struct VoteRequest {
     pub requested_at: u64,
     /// How long the votes should be valid.
     pub valid_for: Duration,
+    /// The voters in the sender's configuration.
+    pub voters: Voters,
     /// The VIPs that the sender holds or is about to acquire.
     pub vips: Vec<RequestedVip>,
     /// VIPs that the sender was granted, has not used, and no longer needs.
@@ -279,8 +287,9 @@ pub struct Grant {
     pub requested_at: u64,
     /// How long the grant is valid, from the time of the request.
     pub valid_for: Duration,
-    /// The number of nodes in the sender's configuration.
-    pub expected_nodes: u16,
+    /// The sender's present and recent lists of voters, except that of the request (R20 of
+    /// `PROTOCOL.md`). Usually there are none.
+    pub other_lists: Vec<Voters>,
     /// The granted VIPs.
     pub vips: Vec<VipId>,
 }

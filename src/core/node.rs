@@ -52,6 +52,8 @@ pub(crate) struct NodeState {
     pub(crate) members: Members,
     /// The votes, if a majority has to agree.
     pub(crate) quorum: Option<Quorum>,
+    /// Whether this node granted votes at its last decision (R14 of `PROTOCOL.md`).
+    pub(crate) can_vote: bool,
     pub(crate) overrides: Overrides,
     /// The state that operators have set for this node.
     pub(crate) admin_state: AdminState,
@@ -83,8 +85,10 @@ impl NodeState {
             started_at: now,
             members: Members::default(),
             quorum: settings
-                .majority_of
-                .map(|nodes| Quorum::new(settings.me, nodes, vip_ids, timing, now)),
+                .voters
+                .clone()
+                .map(|voters| Quorum::new(settings.me, voters, vip_ids, timing, now)),
+            can_vote: false,
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             services,
@@ -108,8 +112,8 @@ impl NodeState {
             // A new guard opens a fence with the new duration.
             self.fence_closes_at = now + timing.fence();
         }
-        if let Some(quorum) = &mut self.quorum {
-            quorum.reload(settings.vips.iter().map(|vip| vip.id), timing, now);
+        if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
+            quorum.reload(voters, settings.vips.iter().map(|vip| vip.id), timing, now);
         }
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
@@ -160,10 +164,25 @@ impl NodeState {
         }
         effects.revision += u64::from(was_ready != self.is_ready());
         effects.wakes_all_vips |= obstacle != self.readiness.obstacle();
+        let can_vote = self.votes_from().is_some_and(|at| now >= at);
+        if std::mem::replace(&mut self.can_vote, can_vote) != can_vote {
+            effects.publish_node_change();
+        }
+    }
+
+    /// When this node begins to vote; `None` without a majority.
+    fn votes_from(&self) -> Option<Time> {
+        self.quorum.as_ref().map(Quorum::grants_from)
+    }
+
+    /// Whether a majority is needed, and this node isn't among its own voters.
+    pub(crate) fn is_unlisted(&self) -> bool {
+        let voters = self.settings.voters.as_ref();
+        voters.is_some_and(|voters| !voters.contains(self.settings.me))
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input: a member
-    /// has been silent for long enough, or the fence closes.
+    /// has been silent for long enough, the fence closes, or this node begins to vote.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
         let timeouts = self
             .members
@@ -171,6 +190,7 @@ impl NodeState {
             .flat_map(|(_, member)| member.timeouts());
         timeouts
             .chain([self.fence_closes_at])
+            .chain(self.votes_from())
             .filter(|at| time < *at)
             .min()
     }

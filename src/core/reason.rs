@@ -43,7 +43,8 @@ pub enum Reason {
     GuardStarting,
     /// The node doesn't have all forwarded connections of the holder yet.
     ConnectionSync,
-    /// The node doesn't exchange messages with a majority.
+    /// The node would not get the votes of a majority: it reaches too few voters, or these have
+    /// just started.
     NoMajority,
     /// The holder has lost its backends, and doesn't know yet whether the node has, too.
     BackendsCompared,

@@ -319,9 +319,9 @@ impl Core {
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let could_beacon = may_beacon(&self.node, &self.vips, now);
         if let Some(quorum) = &mut self.node.quorum {
-            let needed = quorum.needed(now);
             quorum.record_grant(from, grant, now);
-            self.effects.wakes_all_vips |= quorum.needed(now) != needed;
+            // Such a vote can count for less than the one that it replaces.
+            self.effects.wakes_all_vips |= !grant.other_lists.is_empty();
         }
         // The fence waits for the beacon that the missing grants prevented.
         self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);

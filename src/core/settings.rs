@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::election::quorum::Voters;
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::timing::Timing;
 
@@ -24,8 +25,8 @@ pub struct Settings {
     pub sync_timeout: Duration,
     /// The first bytes of the configuration's digest.
     pub config: [u8; 8],
-    /// The number of nodes of which a majority has to grant a hold; `None` with `quorum = "none"`.
-    pub majority_of: Option<u16>,
+    /// The nodes of which a majority has to grant a hold; `None` with `quorum = "none"`.
+    pub voters: Option<Voters>,
     /// How long this daemon may be silent while its kernel answers, before its VIPs move.
     pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.

@@ -51,7 +51,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         version: String::new(),
         sync_timeout: Duration::ZERO,
         config: [0; 8],
-        majority_of: None,
+        voters: None,
         hang_timeout: Duration::from_millis(250),
         witness: false,
         small_cluster_peers: 10,
@@ -421,7 +421,7 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
 /// The settings of the node that has written the files in `saved/`. It is its own majority.
 fn saved_settings() -> Settings {
     Settings {
-        majority_of: Some(1),
+        voters: Some(Voters::from_iter([MemberId(1)])),
         ..settings(101, &["web1", "web2"], &["disk"])
     }
 }
@@ -470,7 +470,7 @@ fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     let mut old = old_daemon();
     let json = serde_json::to_string_pretty(&old.core.save(old.now)).expect("JSON has all types");
     let changed = Settings {
-        majority_of: Some(1),
+        voters: Some(Voters::from_iter([MemberId(1)])),
         ..settings(50, &["web3", "web2", "web1"], &["disk"])
     };
     let new = new_daemon(&json, changed, old.now);

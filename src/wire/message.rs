@@ -19,10 +19,10 @@ use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId,
     Message, Objection, PathFailure, PortId, Reason, RequestedVip, Resignation, Verdict,
-    VipAdvertisement, VipId, VipState, VoteRequest,
+    VipAdvertisement, VipId, VipState, VoteRequest, Voters,
 };
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// The longest list. VIPs and members beyond it are not sent.
 pub const MAX_ITEMS: usize = 512;
@@ -69,6 +69,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
             out.push(VOTE_REQUEST);
             out.extend(request.requested_at.to_be_bytes());
             put_duration(&mut out, request.valid_for);
+            put_voters(&mut out, &request.voters);
             put_list(&mut out, &request.vips, |out, requested| {
                 out.extend(requested.vip.0.to_be_bytes());
                 out.extend(requested.term.to_be_bytes());
@@ -81,7 +82,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
             out.push(GRANT);
             out.extend(grant.requested_at.to_be_bytes());
             put_duration(&mut out, grant.valid_for);
-            out.extend(grant.expected_nodes.to_be_bytes());
+            put_list(&mut out, &grant.other_lists, put_voters);
             put_list(&mut out, &grant.vips, |out, vip| {
                 out.extend(vip.0.to_be_bytes())
             });
@@ -117,6 +118,7 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
         VOTE_REQUEST => Message::VoteRequest(VoteRequest {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
+            voters: take_voters(&mut input)?,
             vips: input.list(|input| {
                 Ok(RequestedVip {
                     vip: VipId(input.u64()?),
@@ -128,7 +130,7 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
         GRANT => Message::Grant(Grant {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
-            expected_nodes: input.u16()?,
+            other_lists: input.list(take_voters)?,
             vips: input.list(|input| Ok(VipId(input.u64()?)))?,
         }),
         _other => return Err(Reject::Malformed),
@@ -183,6 +185,17 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
         out.extend(member.0.to_be_bytes());
         out.extend(port.0.to_be_bytes());
     });
+    put_voters(out, &advertisement.voters);
+    out.push(u8::from(advertisement.can_vote));
+}
+
+fn put_voters(out: &mut Vec<u8>, voters: &Voters) {
+    put_list(out, voters.ids(), |out, id| out.extend(id.0.to_be_bytes()));
+}
+
+fn take_voters(input: &mut Input<'_>) -> Result<Voters, Reject> {
+    let ids = input.list(|input| Ok(MemberId(input.u64()?)))?;
+    Ok(ids.into_iter().collect())
 }
 
 /// Writes whether the ports are known, and their list.
@@ -238,6 +251,8 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
             failed_checks: input
                 .list(|input| Ok((MemberId(input.u64()?), PortId(input.u32()?))))?,
         },
+        voters: take_voters(input)?,
+        can_vote: input.bool()?,
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
     if is_valid {
@@ -528,6 +543,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn voters() -> Voters {
+        [3, 5, 9].map(MemberId).into_iter().collect()
+    }
+
     fn advertisement() -> Advertisement {
         Advertisement {
             sequence: 7,
@@ -549,6 +568,8 @@ mod tests {
                 is_busy: true,
             },
             usable_services: 0,
+            voters: voters(),
+            can_vote: true,
             findings: Findings {
                 closed_ports: vec![(MemberId(9), None)],
                 failed_checks: vec![(MemberId(9), PortId(8))],
@@ -601,6 +622,7 @@ mod tests {
         Message::VoteRequest(VoteRequest {
             requested_at: 1 << 40,
             valid_for: Duration::from_millis(500),
+            voters: voters(),
             vips: vec![RequestedVip {
                 vip: VipId(2),
                 term: 3,
@@ -655,7 +677,7 @@ mod tests {
             Message::Grant(Grant {
                 requested_at: u64::MAX,
                 valid_for: Duration::from_millis(500),
-                expected_nodes: 5,
+                other_lists: vec![voters()],
                 vips: vec![VipId(2), VipId(3)],
             }),
         ]

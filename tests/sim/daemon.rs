@@ -384,11 +384,10 @@ impl World {
             return;
         }
         let local = self.local(index);
-        let machines = self.machines.len();
         let machine = &mut self.machines[index];
         (machine.node, machine.config) = machine.file.clone();
-        let settings = settings(index, machines, &machine.node, machine.config, &self.common);
-        let Some(daemon) = &mut machine.daemon else {
+        let settings = settings(index, &self.machines, &self.common);
+        let Some(daemon) = &mut self.machines[index].daemon else {
             return;
         };
         self.trace.note(self.now, || {
@@ -411,16 +410,7 @@ impl World {
         if !machine.daemon_runs() || !machine.daemon.as_ref().is_some_and(is_at_rest) {
             return;
         }
-        let mut core = Core::new(
-            settings(
-                index,
-                self.machines.len(),
-                &machine.node,
-                machine.config,
-                &self.common,
-            ),
-            local,
-        );
+        let mut core = Core::new(settings(index, &self.machines, &self.common), local);
         let state = self.daemon_mut(index).core.save(local);
         while let Some(output) = self.daemon_mut(index).core.poll_output() {
             self.carry_out(index, output);

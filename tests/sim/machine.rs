@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac,
-    MemberId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings,
-    Settings, Time, Tracked, VipId, VipSettings, Weight,
+    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Incarnation, Mac, MemberId,
+    PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings,
+    Time, Tracked, VipId, VipSettings, Voters, Weight,
 };
 
 use crate::daemon::Daemon;
@@ -50,7 +50,7 @@ pub(crate) struct Common {
     pub(crate) probe_method: ProbeMethod,
     /// The kernels support the fence.
     pub(crate) fenced: bool,
-    /// `quorum = "majority"` with all machines.
+    /// `quorum = "majority"`. At first all machines are voters.
     pub(crate) majority: bool,
     /// With more other nodes than this, some nodes advertise less often.
     pub(crate) crowd: usize,
@@ -166,6 +166,8 @@ pub(crate) struct Machine {
     pub(crate) config: u64,
     /// The settings in the configuration file, for the next start or reload.
     pub(crate) file: (Node, u64),
+    /// The voters in its configuration; `None` for all machines.
+    pub(crate) voters: Option<Voters>,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) wall_clock_ahead: i64,
     pub(crate) clock: Clock,
@@ -214,6 +216,7 @@ impl Machine {
             node: node.clone(),
             config: 0,
             file: (node.clone(), 0),
+            voters: None,
             wall_clock_ahead: 0,
             clock,
             powered: true,
@@ -334,13 +337,15 @@ fn a_process_that_waits_for_a_local_time_wakes_when_the_clock_shows_it() {
 }
 
 /// The core's settings of a node.
-pub(crate) fn settings(
-    index: usize,
-    nodes: usize,
-    node: &Node,
-    config: u64,
-    common: &Common,
-) -> Settings {
+pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> Settings {
+    let Machine {
+        node,
+        config,
+        voters,
+        ..
+    } = &machines[index];
+    let nodes = machines.len();
+    let voters = voters.clone().unwrap_or_else(|| list(0..nodes));
     let is_witness = common.witness == Some(index);
     let mut track = Vec::new();
     if !is_witness {
@@ -424,7 +429,7 @@ pub(crate) fn settings(
             Duration::ZERO
         },
         config: config.to_be_bytes(),
-        majority_of: common.majority.then_some(nodes as u16),
+        voters: common.majority.then_some(voters),
         hang_timeout: common.hang_timeout,
         witness: is_witness,
         expected_peers: if common.one_seed {
@@ -443,16 +448,9 @@ pub(crate) fn settings(
     }
 }
 
-/// A core that has just started.
-pub(crate) fn core(
-    index: usize,
-    nodes: usize,
-    node: &Node,
-    config: u64,
-    common: &Common,
-    local: Time,
-) -> Core {
-    Core::new(settings(index, nodes, node, config, common), local)
+/// A list of voters with these machines.
+pub(crate) fn list(machines: impl IntoIterator<Item = usize>) -> Voters {
+    machines.into_iter().map(member).collect()
 }
 
 /// The name of the only service.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use chinthe_core::guard::{self, GuardVip, Inherited, Report};
 use chinthe_core::paths::Host;
 use chinthe_core::timing::Timing;
-use chinthe_core::{Input, Message, ProbeMethod, Resignation, Time, VipId};
+use chinthe_core::{Core, Input, Message, ProbeMethod, Resignation, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::client::{Client, Request};
@@ -18,8 +18,8 @@ use crate::gossip::GossipMessage;
 use crate::guard::GuardProcess;
 use crate::invariants::Invariants;
 use crate::machine::{
-    Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, check_id, core,
-    incarnation, mac, vip_address, vip_id,
+    Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, check_id,
+    incarnation, mac, settings, vip_address, vip_id,
 };
 use crate::network::Network;
 use crate::random::Random;
@@ -398,14 +398,7 @@ impl World {
         let incarnation = self.new_process();
         let (node, config) = self.machines[index].file.clone();
         (self.machines[index].node, self.machines[index].config) = (node, config);
-        let core = core(
-            index,
-            self.machines.len(),
-            &self.machines[index].node,
-            config,
-            &self.common,
-            local,
-        );
+        let core = Core::new(settings(index, &self.machines, &self.common), local);
         self.trace.note(self.now, || {
             format!("n{} starts, incarnation {incarnation}", index + 1)
         });

@@ -75,11 +75,13 @@ impl Situation<'_> {
     /// Whether this node wants the VIP, and could get the votes for it (R15).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
-        let voters = || self.members.count_receivers_of(self.me, lately, self.now) + 1;
-        self.own.wants_vip
-            && self
-                .quorum
-                .is_none_or(|quorum| voters() >= quorum.needed(self.now).into())
+        let has_majority = |quorum: &Quorum| {
+            let own = quorum.voters();
+            let receivers = self.members.receivers_of(self.me, lately, self.now);
+            let others = receivers.map(|(id, member)| (id, member.voters()));
+            own.would_elect(others.chain([(self.me, own)]))
+        };
+        self.own.wants_vip && self.quorum.is_none_or(has_majority)
     }
 
     /// Whether a node of higher rank waits for the address to stop answering (R4).
@@ -104,8 +106,7 @@ impl Situation<'_> {
 
     /// Until when a majority grants the VIP to this node. `None` if it needs no grants.
     pub(crate) fn granted_until(&self) -> Option<Time> {
-        self.quorum
-            .map(|quorum| quorum.granted_until(self.vip, self.now))
+        self.quorum.map(|quorum| quorum.granted_until(self.vip))
     }
 
     /// The end of a hold that is ordered or renewed now (R8, R13).

@@ -32,6 +32,7 @@ pub use self::views::Views;
 pub(super) use self::loss::Losses;
 
 use self::loss::MAX_LOSS;
+use super::election::quorum::Voters;
 use super::ids::{MemberId, VipId};
 use super::message::{Advertisement, Holder, Incarnation, LastSeen, Mac, VipAdvertisement};
 use super::time::Time;
@@ -523,27 +524,32 @@ impl Members {
             .any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
     }
 
-    /// How many alive members exchange advertisements with a member in both directions, by their
+    /// The alive members that exchange advertisements with a member in both directions, by their
     /// latest reports.
-    pub fn count_connected_members(&self, id: MemberId, now: Time) -> usize {
-        let Some(member) = self.get(id) else { return 0 };
-        let is_connected = |(other_id, other): &(MemberId, &Member)| {
+    pub(super) fn connected_to(
+        &self,
+        id: MemberId,
+        member: &Member,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.alive(now).filter(move |(other_id, other)| {
             member.has_recently_seen(*other_id, other) && other.has_recently_seen(id, member)
-        };
-        self.alive(now).filter(is_connected).count()
+        })
     }
 
-    /// How many members that are alive or suspect had received `me` within `time` when they last
+    /// The members that are alive or suspect, and had received `me` within `time` when they last
     /// advertised.
-    pub(super) fn count_receivers_of(&self, me: MemberId, time: Duration, now: Time) -> usize {
-        let receives = |member: &Member| {
+    pub(super) fn receivers_of(
+        &self,
+        me: MemberId,
+        time: Duration,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.alive_or_suspect(now).filter(move |(_, member)| {
             member
                 .last_receipt_from(me)
                 .is_some_and(|at| member.advertised_at.since(at) < time)
-        };
-        self.alive_or_suspect(now)
-            .filter(|(_, member)| receives(member))
-            .count()
+        })
     }
 
     /// The highest packet loss in one direction, per mille, that this node measures. Right after
@@ -609,6 +615,11 @@ impl Member {
     /// The member's newest advertisement.
     pub fn advertisement(&self) -> &Advertisement {
         &self.advertisement
+    }
+
+    /// The voters in the member's configuration. Empty if it needs no majority.
+    pub fn voters(&self) -> &Voters {
+        &self.advertisement.voters
     }
 
     /// What the member's newest advertisement contains about a VIP.
@@ -710,6 +721,7 @@ impl Member {
             || (new.leaving, new.config) != (old.leaving, old.config)
             || (new.guard_runs, new.usable_services) != (old.guard_runs, old.usable_services)
             || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
+            || (&new.voters, new.can_vote) != (&old.voters, old.can_vote)
             || (&new.name, &new.version) != (&old.name, &old.version)
             || !new
                 .vips

@@ -327,7 +327,7 @@ impl Candidate {
     pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
-        if node.settings.witness {
+        if node.settings.witness || node.is_unlisted() {
             Some(Cause::Ineligible)
         } else if node.stop.is_some() {
             Some(Cause::Shutdown)

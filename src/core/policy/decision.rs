@@ -45,7 +45,13 @@ pub(crate) fn decide(
     if let Some(cause) = own.obstacle {
         let successor = choice
             .best(|other| choice.unready(other).is_none())
-            .or_else(|| choice.best(|_| true));
+            .or_else(|| choice.best(|other| !choice.lacks_majority(other)));
+        let fallback = choice.best(|_| true);
+        // A drained node still works, so it keeps the VIP until a successor would get the votes.
+        if let (Cause::Drain, None, Some(waiting)) = (cause, successor, fallback) {
+            return choice.offer(&waiting, cause, Some(Reason::NoMajority));
+        }
+        let successor = successor.or(fallback);
         return Decision::HandOver(successor.map(|(id, ..)| id), cause);
     }
     // A move that its destination has not received yet must not send the VIP to a third node
@@ -125,15 +131,8 @@ impl<'a> Choice<'a> {
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
-    fn unready(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
-        let Context {
-            me,
-            members,
-            node,
-            now,
-        } = *self.context;
-        // The candidate and this node vote as well.
-        let voters = || members.count_connected_members(*id, now) + 2;
+    fn unready(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
+        let Context { me, node, .. } = *self.context;
         if vip.reported_holder
             != Some(Holder {
                 member: me,
@@ -146,11 +145,27 @@ impl<'a> Choice<'a> {
         } else if node.transfers.is_sending_to(member) {
             Some(Reason::ConnectionSync)
         } else {
-            node.quorum
-                .as_ref()
-                .filter(|quorum| voters() < quorum.needed(now).into())
-                .map(|_| Reason::NoMajority)
+            self.lacks_majority(other).then_some(Reason::NoMajority)
         }
+    }
+
+    /// Whether a candidate would get too few votes now.
+    fn lacks_majority(&self, &(id, member, _): &Advertising<'_>) -> bool {
+        let Context {
+            me,
+            members,
+            node,
+            now,
+        } = *self.context;
+        let Some(own_list) = &node.settings.voters else {
+            return false;
+        };
+        // The candidate and this node vote as well.
+        let connected = members.connected_to(id, member, now).chain([(id, member)]);
+        let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
+        let votes = voting.map(|(id, voter)| (id, voter.voters()));
+        let own_vote = node.can_vote.then_some((me, own_list));
+        !member.voters().would_elect(votes.chain(own_vote))
     }
 
     /// Whether nothing suggests that a candidate serves the clients worse than this node.

@@ -295,7 +295,6 @@ impl Membership {
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
         self.wake_at(Some(known_at).filter(|at| now < *at));
-        let has_majority = |needed: u16| members.alive_or_suspect(now).count() + 1 >= needed.into();
         // A former holder has had no check.
         let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
         now >= known_at
@@ -305,7 +304,7 @@ impl Membership {
             && node
                 .quorum
                 .as_ref()
-                .is_none_or(|quorum| has_majority(quorum.needed(now)))
+                .is_none_or(|quorum| quorum.count_present(members, now) >= quorum.voters().needed())
     }
 
     /// The guard announces the route only for as long as a hold lasts, so the route of a hung

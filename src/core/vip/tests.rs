@@ -64,7 +64,7 @@ impl Node {
             version: String::new(),
             sync_timeout: Duration::ZERO,
             config: [0; 8],
-            majority_of: None,
+            voters: None,
             hang_timeout: Duration::from_millis(250),
             witness: false,
             expected_peers: 1,

@@ -14,6 +14,7 @@ use crate::setup::Node;
 use crate::setup::errors::launcher_error;
 use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
+use crate::setup::voters::RunningVoters;
 use crate::upgrade::{Reason, Requester, check_node_port_is_free};
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
@@ -36,8 +37,8 @@ pub(crate) enum Method {
     NewDaemon,
 }
 
-/// The running node with its listeners, or why its configuration can't change now.
-pub(crate) type Current = Result<(Node, BTreeSet<Listener>), ErrorReport>;
+/// The running node with its listeners and voters, or why its configuration can't change now.
+pub(crate) type Current = Result<(Node, BTreeSet<Listener>, Option<RunningVoters>), ErrorReport>;
 
 /// Checks files, and passes the result to the driver.
 pub(crate) struct Reloads {
@@ -136,10 +137,11 @@ impl Reloads {
         current: Current,
         is_trial: bool,
     ) -> Result<Box<Checked>, ErrorReport> {
-        let (node, in_use) = current?;
+        let (node, in_use, voters) = current?;
         let launcher = Arc::clone(&self.launcher);
         let check = move || {
-            let running = Running::new(&node, in_use.iter().map(Listener::port).collect());
+            let ports = in_use.iter().map(Listener::port).collect();
+            let running = Running::new(&node, ports, voters);
             // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies
             // the node again.
             let valid = validate(&files, |_| Ok(node.identity), Before::Running(&running))?;

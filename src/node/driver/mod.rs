@@ -37,6 +37,7 @@ use crate::services::{Services, paths};
 use crate::setup::listeners::{Opened, Ports};
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{Running, Valid};
+use crate::setup::voters::RunningVoters;
 use crate::setup::{Node, vip_addresses};
 use crate::upgrade::{
     AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor,
@@ -460,7 +461,10 @@ impl Driver {
                     is_signal: true, ..
                 } if self.postpone_reload() => {}
                 Notification::BeginReload { answer, .. } => {
-                    let current = || (self.node.clone(), self.services.listeners.in_use());
+                    let current = || {
+                        let in_use = self.services.listeners.in_use();
+                        (self.node.clone(), in_use, self.voters())
+                    };
                     // Fails if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
                 }
@@ -789,6 +793,10 @@ impl Driver {
         Ok(())
     }
 
+    fn voters(&self) -> Option<RunningVoters> {
+        RunningVoters::of(&self.node.config, &self.core, clock::now())
+    }
+
     /// Repeats a reload when the start of a new daemon is over. False if none is starting.
     fn postpone_reload(&mut self) -> bool {
         self.upgrade
@@ -955,7 +963,7 @@ impl Driver {
                 .as_ref()
                 .map(|listener| listener.port),
             is_trial: matches!(reason, Reason::Trial(_)),
-            running: Running::new(&self.node, Ports::new()),
+            running: Running::new(&self.node, Ports::new(), self.voters()),
         };
         let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
         NewDaemon::start(

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Reason, Time,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Quorum, Reason, Time,
     Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
@@ -106,6 +106,15 @@ impl Explainer<'_> {
             .witness
             .iter()
             .any(|witness| witness == name)
+    }
+
+    /// Whether a node needs a majority, and isn't among its own voters.
+    fn is_unlisted(&self, id: MemberId) -> bool {
+        let voters = match self.core.members().get(id) {
+            Some(member) => Some(member.voters()).filter(|voters| !voters.ids().is_empty()),
+            None => self.core.quorum().map(Quorum::voters),
+        };
+        voters.is_some_and(|voters| !voters.contains(id))
     }
 
     /// The result of a tracked service or check on a node, if this node has one.
@@ -222,6 +231,9 @@ impl Explainer<'_> {
             MemberState::Suspect => format!("it is silent since {last_seen:.0}"),
             MemberState::Alive if self.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
+            }
+            MemberState::Alive if self.is_unlisted(view.id) => {
+                "it is not in its `[cluster.nodes]`, and with a majority only those nodes hold a VIP".to_owned()
             }
             MemberState::Alive => self.obstacle_text(view.advertised.obstacle?, vip, view),
         })
@@ -353,7 +365,9 @@ fn reason_text(
         Reason::HolderNotReceived => format!("it has not reported yet that it receives `{name}`"),
         Reason::GuardStarting => "its guard process is starting".into(),
         Reason::ConnectionSync => format!("it is receiving the forwarded connections of `{name}`"),
-        Reason::NoMajority => "it doesn't exchange messages with a majority of the nodes".into(),
+        Reason::NoMajority => {
+            "it would get no majority: it reaches too few voters, or these have just started".into()
+        }
         Reason::BackendsCompared => {
             format!(
                 "`{name}` has lost its backends, and waits for proof that this node reaches them"

@@ -9,8 +9,8 @@ use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use chinthe_config::{self as config, Config, HealthCheckKind};
 use chinthe_core::{
-    AdminState, Cause, CheckResult, Contribution, Member, MemberState, Tracked, Verdict, VipId,
-    VipState, Weight,
+    AdminState, Cause, CheckResult, Contribution, Member, MemberState, Quorum, Tracked, Verdict,
+    VipId, VipState, Weight,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::status::{
@@ -89,6 +89,7 @@ pub(crate) fn find(
     for (_, member) in core.members().alive_or_suspect(now) {
         found.extend(of_member(source, member));
     }
+    found.extend(of_voters(source));
     for ((vip, facts), configured) in status.vips.iter().zip(&source.vips).zip(&config.vips) {
         found.extend(of_vip(source, vip, facts, configured.id));
     }
@@ -385,6 +386,31 @@ fn of_member<'a>(
         of_clock(member, Duration::from_millis(ahead.unsigned_abs())),
     ];
     found.into_iter().flatten()
+}
+
+/// The nodes that run, but give this node no vote that counts.
+fn of_voters(source: &Snapshot) -> Vec<Problem<'_>> {
+    let Some(voters) = source.core.quorum().map(Quorum::voters) else {
+        return Vec::new();
+    };
+    let own_name = &source.node.identity.name;
+    let is_listed = voters.contains(member_id(own_name));
+    let own = (!is_listed).then_some(Problem::NodeUnlisted { member: own_name });
+    let members = source.core.members().alive_or_suspect(source.now);
+    let of_members = members.filter_map(|(id, other)| {
+        let member = other.name();
+        if !voters.contains(id) {
+            Some(Problem::NodeUnlisted { member })
+        } else if other.voters().ids().is_empty() {
+            // The member has `quorum = "none"`, which shows as another configuration.
+            None
+        } else if !voters.is_compatible(other.voters()) {
+            Some(Problem::VotersDiffer { member })
+        } else {
+            (!other.advertisement().can_vote).then_some(Problem::VoterStarting { member })
+        }
+    });
+    of_members.chain(own).collect()
 }
 
 fn of_clock(member: &str, difference: Duration) -> Option<Problem<'_>> {

@@ -66,7 +66,7 @@ impl StatusPublisher {
 
     /// A stopping node has reported the stop instead.
     pub(crate) fn report_readiness(&mut self, core: &Core, node: &str, is_stopping: bool) {
-        let is_ready = core.is_ready();
+        let is_ready = core.is_ready() && !core.waits_to_vote();
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }

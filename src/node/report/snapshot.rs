@@ -134,12 +134,17 @@ impl Snapshot {
             .members()
             .iter()
             .filter(|(_, member)| edits.is_removed(member.address()));
-        let named_members = cluster.nodes.len().max(cluster.seeds.len());
+        let expected_members = if cluster.needs_majority {
+            cluster.nodes.len()
+        } else {
+            cluster.nodes.len().max(cluster.seeds.len())
+        };
+        let voting = ("voting".into(), !core.waits_to_vote());
         Status {
             cluster: cluster.name.clone(),
             node: identity.name.clone(),
-            ready: core.is_ready(),
-            quorum: if cluster.majority_of.is_some() {
+            ready: core.is_ready() && !core.waits_to_vote(),
+            quorum: if cluster.needs_majority {
                 "majority"
             } else {
                 "none"
@@ -167,7 +172,7 @@ impl Snapshot {
                 .collect(),
             forwarding: self.forwarding.clone(),
             taken_at: now,
-            conditions: vec![
+            conditions: [
                 (
                     "listeners".into(),
                     core.services().iter().all(Service::is_listening),
@@ -177,8 +182,11 @@ impl Snapshot {
                     core.services().iter().all(Service::is_round_complete),
                 ),
                 ("cluster state".into(), core.is_ready()),
-            ],
-            expected_members: cluster.majority_of.map_or(named_members, usize::from),
+            ]
+            .into_iter()
+            .chain(cluster.needs_majority.then_some(voting))
+            .collect(),
+            expected_members,
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
             removed_members: removed
                 .map(|(_, member)| member.name().to_owned())
@@ -251,11 +259,12 @@ impl Snapshot {
 
     fn majority(&self) -> Option<status::Majority> {
         let quorum = self.core.quorum()?;
-        let present = self.core.members().alive_or_suspect(self.now).count() + 1;
+        let voters = quorum.voters();
+        let number = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
         Some(status::Majority {
-            expected_nodes: quorum.expected_nodes(self.now),
-            needed: quorum.needed(self.now),
-            present: u16::try_from(present).unwrap_or(u16::MAX),
+            expected_nodes: number(voters.ids().len()),
+            needed: number(voters.needed()),
+            present: number(quorum.count_present(self.core.members(), self.now)),
         })
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod kernel;
 pub(crate) mod listeners;
 pub(crate) mod settings;
 pub(crate) mod validation;
+pub(crate) mod voters;
 pub(crate) mod vrf;
 
 use std::net::IpAddr;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chinthe_config::identity::configured_address;
 use chinthe_config::{self as config, Config, Endpoint, Forward, Identity};
-use chinthe_core::{self as core, BackendId, PathCheckSettings, Settings};
+use chinthe_core::{self as core, BackendId, PathCheckSettings, Settings, Voters};
 use chinthe_peers as peers;
 use chinthe_wire::member_id;
 
@@ -74,7 +74,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             _ => SYNC_TIMEOUT,
         },
         config: std::array::from_fn(|i| digest[i]),
-        majority_of: config.cluster.majority_of,
+        voters: voters(config),
         hang_timeout: config.cluster.hang_timeout,
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
@@ -87,6 +87,12 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         services: services.collect(),
         checks: checks.collect(),
     }
+}
+
+/// The nodes that vote; `None` without a majority.
+pub(super) fn voters(config: &Config) -> Option<Voters> {
+    let ids = config.cluster.nodes.keys().map(|name| member_id(name));
+    config.cluster.needs_majority.then(|| ids.collect())
 }
 
 /// For a service with one writer: all backends that are no backups, and then each backup on its

@@ -13,6 +13,7 @@ use socket2::{Domain, Socket, Type};
 use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener, Ports};
+use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
 use chinthe_privileged::forwarding::{Missing, missing_for};
@@ -45,7 +46,8 @@ pub(crate) enum Before<'a> {
     Running(&'a Running),
 }
 
-/// What a running node uses or lacks on its host. Neither is a reason to refuse other files.
+/// What the checks need to know of a running node. What it already uses or lacks on its host is no
+/// reason to refuse other files.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Running {
@@ -55,10 +57,11 @@ pub(crate) struct Running {
     #[serde(skip)]
     pub(crate) ports: Ports,
     lacks_forwarding: bool,
+    voters: Option<RunningVoters>,
 }
 
 impl Running {
-    pub(crate) fn new(node: &Node, ports: Ports) -> Self {
+    pub(crate) fn new(node: &Node, ports: Ports, voters: Option<RunningVoters>) -> Self {
         let config = &node.config;
         let node = &node.identity.name;
         Self {
@@ -70,6 +73,7 @@ impl Running {
                 .collect(),
             ports,
             lacks_forwarding: missing_for(config, node).is_some(),
+            voters,
         }
     }
 
@@ -96,6 +100,11 @@ pub(crate) fn validate(
 ) -> Result<Valid, RunError> {
     let (mut config, lints) = files.load().map_err(RunError::Config)?;
     let digest = config::digest(&config);
+    if let Before::Running(running) = before
+        && let Some(voters) = &running.voters
+    {
+        voters.check_change(&config)?;
+    }
     let identity = find_node(&config)?;
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;

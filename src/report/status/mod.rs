@@ -45,7 +45,7 @@ pub struct Status {
     pub cluster: String,
     /// The name of the node that this status is from, "this node" in the descriptions below.
     pub node: String,
-    /// Whether this node can serve.
+    /// Whether this node can serve, and with a majority also vote.
     pub ready: bool,
     /// Which nodes must agree before one holds a VIP: `none` or `majority`.
     pub quorum: String,
@@ -129,11 +129,11 @@ pub struct Forwarding {
 /// How many nodes must agree before one holds a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Majority {
-    /// Nodes of the complete cluster.
+    /// The voters: the nodes of `[cluster.nodes]`.
     pub expected_nodes: u16,
     /// Nodes that must grant a VIP to its holder.
     pub needed: u16,
-    /// Nodes that this node receives messages from, itself included.
+    /// Voters with a compatible list that this node receives messages from, itself included.
     pub present: u16,
 }
 

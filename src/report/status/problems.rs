@@ -213,6 +213,12 @@ problems! {
         "No backend of a service is usable, or none has passed its last health check.";
     NoMajority(cluster: &'a str, majority: &'a Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP.";
+    VotersDiffer(member: &'a str) "voters_differ" Degraded Cluster after 0 s:
+        "The lists of voters of two nodes differ by more than one node, so these nodes give each other no votes.";
+    NodeUnlisted(member: &'a str) "node_unlisted" Degraded Cluster after 0 s:
+        "A majority is needed, and a running node is not in `[cluster.nodes]`. Its vote doesn't count.";
+    VoterStarting(member: &'a str) "voter_starting" Degraded Cluster after 0 s:
+        "Another node has just started, and doesn't vote yet.";
     NameTaken(peer: Peer) "name_taken" Degraded Node after 0 s:
         "Two nodes have the same name.";
     PeerRefused(peer: Peer, reject: Reject) "peer_refused" Degraded Node after 0 s:
@@ -319,7 +325,7 @@ impl Problem<'_> {
                 text(node, message, "ask again in a few seconds")
             }
             Self::NodeNotReady { unmet } => {
-                let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; see its log";
+                let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; with a majority it votes only `hang_timeout` after its start; see its log";
                 text(
                     node,
                     format!("`{node}` is not ready{}", list(": ", unmet, ", ")),
@@ -453,6 +459,25 @@ impl Problem<'_> {
                     "start the missing nodes",
                 )
             }
+            Self::VotersDiffer { member } => text(
+                member,
+                format!(
+                    "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
+                ),
+                "give the node with the wrong list the file that most nodes have, and restart it",
+            ),
+            Self::NodeUnlisted { member } => text(
+                member,
+                format!(
+                    "`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"
+                ),
+                "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
+            ),
+            Self::VoterStarting { member } => text(
+                member,
+                format!("`{member}` has just started, and doesn't vote yet"),
+                "it votes a little more than `hang_timeout` after its start; stop no other node until then",
+            ),
             Self::NameTaken { peer } => {
                 let hint =
                     "give each machine its own host name, or name the nodes in `[cluster.nodes]`";

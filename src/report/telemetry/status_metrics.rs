@@ -140,7 +140,7 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
         "chinthe_cluster_expected_members",
         &[],
         status.expected_members,
-        "Members that the configuration expects: `expected_nodes`, else the number of named nodes.",
+        "Members that the configuration names.",
     );
     for (member, is_up) in &status.nodes_up {
         families.add("chinthe_member_up", &[("member", member)], *is_up,

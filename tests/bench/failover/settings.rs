@@ -149,11 +149,8 @@ pub(crate) fn chinthe(contender: &Contender, fault: Fault) -> String {
         .map(|node| format!("ha{node} = {}", 106 - node))
         .collect();
     let quorum = match contender.quorum() {
-        Quorum::None => String::new(),
-        Quorum::Majority => format!(
-            "quorum = \"majority\"\nexpected_nodes = {}\n",
-            contender.nodes
-        ),
+        Quorum::None => "",
+        Quorum::Majority => "quorum = \"majority\"\n",
     };
     let hang_timeout = match contender.hang_timeout {
         HANG_TIMEOUT => String::new(),

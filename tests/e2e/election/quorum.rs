@@ -22,7 +22,9 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 /// The configuration of three nodes with a majority.
-const MAJORITY: &str = "quorum = \"majority\"\nexpected_nodes = 3\n";
+const MAJORITY: &str = r#"quorum = "majority"
+nodes = { ha1 = "192.168.56.21", ha2 = "192.168.56.22", ha3 = "192.168.56.23" }
+"#;
 
 fn start(sandbox: Sandbox, more: &str) -> Result<Scene, LabError> {
     let seeds = [SEED, "192.168.56.22", "192.168.56.23"];

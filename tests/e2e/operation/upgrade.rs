@@ -171,8 +171,8 @@ fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
     let config = with(
         POST,
-        "[cluster]\n",
-        "[cluster]\nquorum = 'majority'\nexpected_nodes = 3\n",
+        "[cluster.nodes]\n",
+        "quorum = 'majority'\n[cluster.nodes]\nha3 = '192.168.56.23'\n",
     );
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
     for node in scene.lab.nodes() {

@@ -1,5 +1,6 @@
 //! The votes of a cluster in which a majority of the nodes has to agree on every holder
-//! (`quorum = "majority"`): R12 to R14 of `PROTOCOL.md`.
+//! (`quorum = "majority"`): R12 to R14 of `PROTOCOL.md`. `voters` has the rules on whose votes
+//! count.
 //!
 //! A node that holds a VIP, or is about to acquire it, requests votes from all members again and
 //! again. A member that has not promised the VIP to another node grants it for a limited time:
@@ -16,6 +17,7 @@
 //! the grants, and beacons, which keep the fence open, are sent only while the grants last longer
 //! than the fence. With shorter grants the guard keeps the fence open until they end.
 
+mod voters;
 mod votes;
 
 use std::collections::BTreeMap;
@@ -23,11 +25,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::voters::{ChangeError, KnownLists, Voters};
+
+use self::voters::OwnLists;
 use self::votes::{Vote, Votes};
 use crate::ids::{MemberId, VipId};
+use crate::members::Members;
 use crate::message::{Grant, Incarnation, RequestedVip, VoteRequest};
 use crate::time::Time;
-use crate::timing::{SLOWEST, Timing, grant_for_holder};
+use crate::timing::{Timing, grant_for_holder};
 
 /// The time until a request without a majority's answer is repeated. It doubles up to the second
 /// value.
@@ -38,7 +44,7 @@ const LONGEST_RETRY: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub struct Quorum {
     me: MemberId,
-    expected_nodes: u16,
+    lists: OwnLists,
     grant_time: Duration,
     /// The usual time between two requests.
     request_interval: Duration,
@@ -46,8 +52,6 @@ pub struct Quorum {
     /// (R14).
     grants_from: Time,
     vips: BTreeMap<VipId, Votes>,
-    /// Until then a vote can name a larger cluster than this node's configuration.
-    larger_until: Time,
     /// When the last request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
     /// The time in the last request; see [`next_stamp`](Self::next_stamp).
@@ -72,10 +76,9 @@ pub(crate) enum Intent {
 }
 
 impl Quorum {
-    /// `expected_nodes` is the number of nodes of the cluster.
     pub(crate) fn new(
         me: MemberId,
-        expected_nodes: u16,
+        voters: Voters,
         vips: impl IntoIterator<Item = VipId>,
         timing: Timing,
         now: Time,
@@ -83,7 +86,7 @@ impl Quorum {
         let grant_time = timing.grant();
         Self {
             me,
-            expected_nodes,
+            lists: OwnLists::new(voters),
             grant_time,
             request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
@@ -91,7 +94,6 @@ impl Quorum {
                 .into_iter()
                 .map(|vip| (vip, Votes::default()))
                 .collect(),
-            larger_until: Time::ZERO,
             requested_at: None,
             last_stamp: Time::ZERO,
             urgent_until: now,
@@ -100,9 +102,10 @@ impl Quorum {
         }
     }
 
-    /// Continues with other VIPs or other times.
+    /// Continues with other voters, other VIPs or other times.
     pub(crate) fn reload(
         &mut self,
+        voters: Voters,
         vips: impl IntoIterator<Item = VipId>,
         timing: Timing,
         now: Time,
@@ -112,7 +115,8 @@ impl Quorum {
             request_interval,
             vips,
             ..
-        } = Self::new(self.me, self.expected_nodes, vips, timing, now);
+        } = Self::new(self.me, Voters::default(), vips, timing, now);
+        self.set_voters(voters, now);
         if grant_time != self.grant_time {
             // The grants that this node has can expire before its next regular request.
             self.requested_at = None;
@@ -128,20 +132,30 @@ impl Quorum {
     pub(crate) fn save(&self) -> SavedVotes {
         SavedVotes {
             grants_from: self.grants_from,
+            lists: self.lists.clone(),
             vips: self.vips.clone().into_iter().collect(),
         }
     }
 
     pub(crate) fn restore(&mut self, old: SavedVotes, now: Time) {
         self.grants_from = old.grants_from;
-        if old
-            .vips
-            .iter()
-            .any(|(_, votes)| votes.expected_nodes(now) > Some(self.expected_nodes))
-        {
-            self.larger_until = now + SLOWEST.grant();
-        }
         self.keep_votes(old.vips, now);
+        let configured = std::mem::replace(&mut self.lists, old.lists);
+        self.set_voters(configured.current, now);
+    }
+
+    fn set_voters(&mut self, new: Voters, now: Time) {
+        if new == self.lists.current {
+            return;
+        }
+        // A grant doesn't name the list of the request that it answers, so this node adds that list
+        // (R20). It ignores the grants that are still on their way.
+        let since = self.next_stamp(now);
+        for votes in self.vips.values_mut() {
+            votes.record_former_list(&self.lists.current, since);
+        }
+        self.lists.replace(new, now + self.grant_time, now);
+        self.requested_at = None;
     }
 
     /// A promise for a removed VIP stays, because the VIP can come back.
@@ -156,33 +170,44 @@ impl Quorum {
         }
     }
 
-    /// The number of nodes of the cluster: as configured here or on a member that grants something,
-    /// whichever is larger.
-    pub fn expected_nodes(&self, now: Time) -> u16 {
-        if now >= self.larger_until {
-            // Each decision about a VIP asks for this number, so the usual case must not search all
-            // VIPs.
-            return self.expected_nodes;
+    /// The voters in this node's configuration.
+    pub fn voters(&self) -> &Voters {
+        &self.lists.current
+    }
+
+    /// This node grants nothing before this time (R14).
+    pub(crate) fn grants_from(&self) -> Time {
+        self.grants_from
+    }
+
+    /// How many voters are present and have a compatible list, this node included.
+    pub fn count_present(&self, members: &Members, now: Time) -> usize {
+        let voters = self.voters();
+        let compatible = members
+            .alive_or_suspect(now)
+            .filter(|(_, member)| voters.is_compatible(member.voters()));
+        let present = compatible.map(|(id, _)| id).chain([self.me]);
+        present.filter(|id| voters.contains(*id)).count()
+    }
+
+    /// What decides whether this node may change its list now (R21).
+    pub fn known_lists(&self, members: &Members, now: Time) -> KnownLists {
+        let own = self.voters().clone();
+        let others = members.responsive(now);
+        let others = others.map(|(id, member)| (id, member.voters().clone()));
+        KnownLists {
+            by_node: others.chain([(self.me, own.clone())]).collect(),
+            own,
         }
-        let elsewhere = self
-            .vips
-            .values()
-            .filter_map(|votes| votes.expected_nodes(now))
-            .max();
-        elsewhere.unwrap_or_default().max(self.expected_nodes)
     }
 
-    /// How many nodes are a majority.
-    pub fn needed(&self, now: Time) -> u16 {
-        self.expected_nodes(now) / 2 + 1
-    }
-
-    /// The nodes that grant a VIP to this node, including this node.
+    /// The voters that grant a VIP to this node, including this node.
     pub fn granted_by(&self, vip: VipId, now: Time) -> impl Iterator<Item = MemberId> {
         self.vips
             .get(&vip)
             .into_iter()
             .flat_map(move |votes| votes.granted_by(now))
+            .filter(|id| self.voters().contains(*id))
     }
 
     /// The node to which this node has promised a VIP.
@@ -192,11 +217,10 @@ impl Quorum {
 
     /// Until when a majority grants a VIP to this node, by this node's clock (R13). In the past if
     /// too few nodes do.
-    pub(crate) fn granted_until(&self, vip: VipId, now: Time) -> Time {
+    pub(crate) fn granted_until(&self, vip: VipId) -> Time {
         self.vips
             .get(&vip)
-            .and_then(|votes| votes.granted_until(self.needed(now)))
-            .unwrap_or(Time::ZERO)
+            .map_or(Time::ZERO, |votes| votes.granted_until(self.voters()))
     }
 
     /// Handles a member's request. Returns what it is granted, if anything.
@@ -213,7 +237,7 @@ impl Quorum {
                 votes.end_unused_promise(from, incarnation, requested_at);
             }
         }
-        if now < self.grants_from {
+        if now < self.grants_from || !self.voters().is_compatible(&request.voters) {
             return None;
         }
         let valid_for = request.valid_for.min(self.grant_time);
@@ -225,11 +249,11 @@ impl Quorum {
                 vips.push(*vip);
             }
         }
-        let expected_nodes = self.expected_nodes;
+        let other_lists = self.lists.other_than(&request.voters, now);
         (!vips.is_empty()).then_some(Grant {
             requested_at,
             valid_for,
-            expected_nodes,
+            other_lists,
             vips,
         })
     }
@@ -243,17 +267,14 @@ impl Quorum {
         let until = self.grant_end(requested_at, grant.valid_for);
         let vote = Vote {
             until,
-            expected_nodes: grant.expected_nodes,
+            other_lists: grant.other_lists.clone(),
         };
-        if grant.expected_nodes > self.expected_nodes {
-            self.larger_until = self.larger_until.max(until);
-        }
         for vip in &grant.vips {
             if let Some(votes) = self.vips.get_mut(vip) {
-                votes.record_vote(from, requested_at, vote);
+                votes.record_vote(from, requested_at, &vote);
             }
         }
-        if self.is_answered(now) {
+        if self.is_answered() {
             self.urgent_until = now + self.grant_time * 2;
         }
     }
@@ -308,7 +329,7 @@ impl Quorum {
         let valid_for = self.grant_time;
         let own_vote = Vote {
             until: self.grant_end(now, valid_for),
-            expected_nodes: self.expected_nodes,
+            other_lists: self.lists.other_than(self.voters(), now),
         };
         let mut vips = Vec::new();
         for (vip, votes) in &mut self.vips {
@@ -327,7 +348,7 @@ impl Quorum {
                     now + valid_for,
                 )
             {
-                votes.record_vote(self.me, self.last_stamp, own_vote);
+                votes.record_vote(self.me, self.last_stamp, &own_vote);
             }
         }
         self.requested_at = Some(now);
@@ -336,6 +357,7 @@ impl Quorum {
         Some(VoteRequest {
             requested_at,
             valid_for,
+            voters: self.voters().clone(),
             vips,
             unused,
         })
@@ -357,7 +379,7 @@ impl Quorum {
         let Some(requested_at) = self.requested_at else {
             return Some(now);
         };
-        let is_urgent = now < self.urgent_until && !self.is_answered(now);
+        let is_urgent = now < self.urgent_until && !self.is_answered();
         // Usually the next advertisement comes first and takes the request along.
         Some(
             requested_at
@@ -377,17 +399,13 @@ impl Quorum {
     }
 
     /// Whether a majority has granted everything that the last request asked for.
-    fn is_answered(&self, now: Time) -> bool {
+    fn is_answered(&self) -> bool {
         let Some(requested_at) = self.requested_at else {
             return false;
         };
         let end = self.grant_end(requested_at, self.grant_time);
-        let needed = self.needed(now);
-        self.requested_votes().all(|votes| {
-            votes
-                .granted_until(needed)
-                .is_some_and(|until| until >= end)
-        })
+        self.requested_votes()
+            .all(|votes| votes.granted_until(self.voters()) >= end)
     }
 
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
@@ -407,6 +425,7 @@ impl Quorum {
 #[serde(default)]
 pub(crate) struct SavedVotes {
     grants_from: Time,
+    lists: OwnLists,
     vips: Vec<(VipId, Votes)>,
 }
 

@@ -13,9 +13,14 @@ fn at(milliseconds: u64) -> Time {
     Time::from_nanos((1000 + milliseconds) * 1_000_000)
 }
 
-/// A node that started long ago, in a cluster of `expected_nodes`.
-fn node(number: u64, expected_nodes: u16) -> Quorum {
-    Quorum::new(MemberId(number), expected_nodes, [VIP], TIMING, Time::ZERO)
+fn list(nodes: impl IntoIterator<Item = u64>) -> Voters {
+    nodes.into_iter().map(MemberId).collect()
+}
+
+/// A node that started long ago, with the voters from 1 to `last_voter`.
+fn node(number: u64, last_voter: u64) -> Quorum {
+    let voters = list(1..=last_voter);
+    Quorum::new(MemberId(number), voters, [VIP], TIMING, Time::ZERO)
 }
 
 fn incarnation(number: u64) -> Incarnation {
@@ -27,6 +32,7 @@ fn request_for(term: u32, requested_at: Time) -> VoteRequest {
     VoteRequest {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_millis(500),
+        voters: list(1..=3),
         vips: vec![RequestedVip { vip: VIP, term }],
         unused: vec![],
     }
@@ -46,7 +52,7 @@ fn grants(voter: &mut Quorum, from: u64, term: u32, now: Time) -> bool {
 
 /// Whether a majority grants the VIP to a node for another 300 ms.
 fn has_majority(node: &Quorum, now: Time) -> bool {
-    node.granted_until(VIP, now) >= now + Duration::from_millis(300)
+    node.granted_until(VIP) >= now + Duration::from_millis(300)
 }
 
 /// The request that a node sends now.
@@ -74,7 +80,7 @@ fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     request_votes(&mut one, &mut [], at(0));
     assert!(!has_majority(&one, at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
-    assert_eq!(one.granted_until(VIP, at(20)), at(470));
+    assert_eq!(one.granted_until(VIP), at(470));
 }
 
 #[test]
@@ -116,11 +122,11 @@ fn a_resignation_ends_the_promise_for_its_term_but_not_for_a_later_one() {
 
 #[test]
 fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
-    let mut voter = Quorum::new(MemberId(3), 3, [VIP], TIMING, at(0));
+    let mut voter = Quorum::new(MemberId(3), list(1..=3), [VIP], TIMING, at(0));
     assert!(!grants(&mut voter, 1, 1, at(499)));
     assert!(grants(&mut voter, 1, 1, at(500)));
 
-    let mut alone = Quorum::new(MemberId(1), 1, [VIP], TIMING, at(0));
+    let mut alone = Quorum::new(MemberId(1), list([1]), [VIP], TIMING, at(0));
     alone.set_intent(VIP, Intent::Acquire, 1, at(10));
     request_votes(&mut alone, &mut [], at(10));
     assert!(
@@ -193,16 +199,79 @@ fn grants_are_not_given_back_after_a_hold() {
     );
 }
 
+/// Whether a node gets a majority from its own vote and those of `voters`.
+fn is_elected(mut node: Quorum, voters: &mut [&mut Quorum], now: Time) -> bool {
+    node.set_intent(VIP, Intent::Acquire, 1, now);
+    request_votes(&mut node, voters, now);
+    has_majority(&node, now)
+}
+
 #[test]
-fn the_largest_configured_number_of_nodes_counts() {
+fn the_vote_of_a_node_outside_the_list_does_not_count() {
+    assert!(!is_elected(node(1, 3), &mut [&mut node(4, 3)], at(0)));
+    assert!(is_elected(node(1, 3), &mut [&mut node(3, 3)], at(0)));
+}
+
+#[test]
+fn a_node_whose_list_differs_by_two_nodes_promises_nothing_and_stops_no_other() {
+    let mut other = node(2, 5);
+    let voters = &mut [&mut other, &mut node(3, 3)];
+    assert!(is_elected(node(1, 3), voters, at(0)));
+    assert_eq!(other.promised_to(VIP, at(0)), None);
+}
+
+#[test]
+fn a_vote_from_a_node_with_another_list_counts_only_with_a_majority_of_that_list() {
+    assert!(!is_elected(node(1, 3), &mut [&mut node(2, 4)], at(0)));
+    let with_new_node = &mut [&mut node(2, 4), &mut node(4, 4)];
+    assert!(is_elected(node(1, 3), with_new_node, at(0)));
+    let with_old_list = &mut [&mut node(2, 4), &mut node(3, 3)];
+    assert!(is_elected(node(1, 3), with_old_list, at(0)));
+}
+
+#[test]
+fn a_former_list_needs_a_majority_for_one_grant_time() {
+    let mut one = node(1, 2);
+    one.reload(list([1]), [VIP], TIMING, at(0));
+    assert!(!is_elected(one.clone(), &mut [], at(499)));
+    assert!(is_elected(one, &mut [], at(500)));
+}
+
+#[test]
+fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon() {
     let mut one = node(1, 3);
-    let mut two = node(2, 5);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
-    request_votes(&mut one, &mut [&mut two], at(0));
-    assert_eq!((one.expected_nodes(at(0)), one.needed(at(0))), (5, 3));
-    assert!(!has_majority(&one, at(0)), "two of five");
-    request_votes(&mut one, &mut [&mut two, &mut node(3, 3)], at(20));
-    assert!(has_majority(&one, at(20)));
+    one.set_intent(VIP, Intent::Hold, 1, at(0));
+    request_votes(&mut one, &mut [&mut node(2, 3), &mut node(3, 3)], at(0));
+    let mut new_daemon = node(1, 4);
+    new_daemon.restore(one.save(), at(10));
+    one.reload(list(1..=4), [VIP], TIMING, at(10));
+    for holder in [one, new_daemon] {
+        assert_eq!(holder.granted_until(VIP), at(450));
+        assert_eq!(
+            holder.lists.other_than(holder.voters(), at(10)),
+            [list(1..=3)]
+        );
+    }
+}
+
+#[test]
+fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_one() {
+    // Node 1 has the voters 1 to 4. The arguments are the last voters of the other lists.
+    let change = |others: &[u64], new: u64| {
+        let lists = [4].iter().chain(others).map(|last| list(1..=*last));
+        let known = KnownLists {
+            own: list(1..=4),
+            by_node: (1..).map(MemberId).zip(lists).collect(),
+        };
+        known.check_change(&list(1..=new))
+    };
+    assert_eq!(change(&[4, 4], 5), Ok(()));
+    assert_eq!(change(&[5, 5], 5), Ok(()));
+    assert_eq!(change(&[3, 3], 3), Ok(()), "a change can be undone");
+    assert_eq!(change(&[], 4), Ok(()), "the list stays");
+    assert_eq!(change(&[4, 4, 4], 6), Err(ChangeError::TooLarge));
+    let lagging = vec![MemberId(3), MemberId(4)];
+    assert_eq!(change(&[4, 3], 5), Err(ChangeError::Unfinished { lagging }));
 }
 
 #[test]
@@ -278,7 +347,7 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     let grant = |requested_at: Time| Grant {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_secs(1000),
-        expected_nodes: 3,
+        other_lists: Vec::new(),
         vips: vec![VIP],
     };
     request_votes(&mut one, &mut [], at(0));
@@ -286,7 +355,7 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     assert!(!has_majority(&one, at(0)), "the request is in the future");
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
     assert_eq!(
-        one.granted_until(VIP, at(1)),
+        one.granted_until(VIP),
         at(450),
         "a grant is valid no longer than requested"
     );

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Intent;
+use super::{Intent, Voters};
 use crate::ids::MemberId;
 use crate::message::Incarnation;
 use crate::time::Time;
@@ -44,13 +44,13 @@ struct Request {
 }
 
 /// A member's vote for this node.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Vote {
     /// When it expires, by this node's clock.
     pub(super) until: Time,
-    /// The number of nodes in the member's configuration.
-    pub(super) expected_nodes: u16,
+    /// The vote counts only together with a majority of each of these lists (R20).
+    pub(super) other_lists: Vec<Voters>,
 }
 
 impl Votes {
@@ -135,7 +135,7 @@ impl Votes {
     }
 
     /// Records a member's answer to the request of `requested_at`.
-    pub(super) fn record_vote(&mut self, from: MemberId, requested_at: Time, vote: Vote) {
+    pub(super) fn record_vote(&mut self, from: MemberId, requested_at: Time, vote: &Vote) {
         // This node has given back the grants for earlier requests.
         if self
             .request
@@ -143,10 +143,19 @@ impl Votes {
         {
             return;
         }
-        let latest = self.received.entry(from).or_insert(vote);
+        let latest = self.received.entry(from).or_default();
         if latest.until <= vote.until {
-            *latest = vote;
+            latest.clone_from(vote);
         }
+    }
+
+    /// Records that the requests before `since` have named another list than this node's present
+    /// one.
+    pub(super) fn record_former_list(&mut self, list: &Voters, since: Time) {
+        for vote in self.received.values_mut() {
+            vote.other_lists.push(list.clone());
+        }
+        self.request = self.request.map(|request| Request { since, ..request });
     }
 
     pub(super) fn clear(&mut self) {
@@ -154,11 +163,15 @@ impl Votes {
         self.request = None;
     }
 
-    /// Until when `needed` members grant the VIP.
-    pub(super) fn granted_until(&self, needed: u16) -> Option<Time> {
-        let mut ends: Vec<Time> = self.received.values().map(|vote| vote.until).collect();
-        ends.sort_unstable_by(|a, b| b.cmp(a));
-        ends.get(usize::from(needed).saturating_sub(1)).copied()
+    /// Until when a majority of `voters` grants the VIP (R19, R20).
+    pub(super) fn granted_until(&self, voters: &Voters) -> Time {
+        let ends = || self.received.iter().map(|(id, vote)| (*id, vote.until));
+        let counted = self.received.iter().map(|(id, vote)| {
+            let lists = vote.other_lists.iter();
+            let majorities = lists.map(|list| list.majority_until(ends()));
+            (*id, majorities.fold(vote.until, Time::min))
+        });
+        voters.majority_until(counted)
     }
 
     /// The members that grant the VIP now.
@@ -167,14 +180,5 @@ impl Votes {
             .iter()
             .filter(move |(_, vote)| now < vote.until)
             .map(|(member, _)| *member)
-    }
-
-    /// The largest number of nodes in the configurations of these members.
-    pub(super) fn expected_nodes(&self, now: Time) -> Option<u16> {
-        self.received
-            .values()
-            .filter(|vote| now < vote.until)
-            .map(|vote| vote.expected_nodes)
-            .max()
     }
 }

@@ -1,0 +1,153 @@
+//! The list of voters, and its changes: R19 to R21 of `PROTOCOL.md`. `voters.pml` is their model.
+//!
+//! The majorities of two lists overlap if the lists differ by one node. With a difference of two
+//! nodes they don't, and R21 alone doesn't keep such lists apart. For example, the voters `a b c`
+//! become `a b c d` and then `a b c d e`, while `a` misses both reloads and `b` the second one.
+//! Then `a b` is a majority of the first list, and `c d e` is one of the last list. So the vote of
+//! `b` counts only together with a majority of `a b c d` (R20).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::MemberId;
+use crate::time::Time;
+
+/// The nodes of `[cluster.nodes]` in one node's configuration, in the order of their ids.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Voters(Vec<MemberId>);
+
+impl FromIterator<MemberId> for Voters {
+    fn from_iter<I: IntoIterator<Item = MemberId>>(nodes: I) -> Self {
+        let mut nodes = Vec::from_iter(nodes);
+        nodes.sort_unstable();
+        nodes.dedup();
+        Self(nodes)
+    }
+}
+
+impl Voters {
+    /// The voters.
+    pub fn ids(&self) -> &[MemberId] {
+        &self.0
+    }
+
+    /// Whether a node is a voter.
+    pub fn contains(&self, node: MemberId) -> bool {
+        self.0.binary_search(&node).is_ok()
+    }
+
+    /// How many voters are a majority.
+    pub fn needed(&self) -> usize {
+        self.0.len() / 2 + 1
+    }
+
+    /// Whether the lists differ by one node at most. Only then do their nodes vote for each other
+    /// (R19).
+    pub fn is_compatible(&self, other: &Self) -> bool {
+        let count_missing =
+            |from: &Self, of: &Self| of.0.iter().filter(|id| !from.contains(**id)).count();
+        self == other || count_missing(self, other) + count_missing(other, self) <= 1
+    }
+
+    /// Whether the votes of these nodes, each with its list, would be enough for a node with this
+    /// list (R19, R20).
+    pub(crate) fn would_elect<'a>(
+        &self,
+        nodes: impl Iterator<Item = (MemberId, &'a Self)>,
+    ) -> bool {
+        let votes: Vec<_> = nodes.filter(|(_, list)| self.is_compatible(list)).collect();
+        let has_majority = |list: &Self| list.is_majority(votes.iter().map(|(id, _)| *id));
+        let counted = votes
+            .iter()
+            .filter(|(_, list)| *list == self || has_majority(list));
+        self.is_majority(counted.map(|(id, _)| *id))
+    }
+
+    fn is_majority(&self, nodes: impl Iterator<Item = MemberId>) -> bool {
+        nodes.filter(|id| self.contains(*id)).count() >= self.needed()
+    }
+
+    /// Until when a majority of this list votes, given the end of each node's vote.
+    pub(super) fn majority_until(&self, ends: impl Iterator<Item = (MemberId, Time)>) -> Time {
+        let of_voters = ends.filter(|(id, _)| self.contains(*id));
+        let mut ends: Vec<Time> = of_voters.map(|(_, until)| until).collect();
+        ends.sort_unstable_by(|a, b| b.cmp(a));
+        ends.get(self.needed() - 1).copied().unwrap_or(Time::ZERO)
+    }
+}
+
+/// This node's list, and those that it has had a short time ago.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct OwnLists {
+    pub(super) current: Voters,
+    /// Each with the time until which a holder can still have grants by that list.
+    former: Vec<(Voters, Time)>,
+}
+
+impl OwnLists {
+    pub(super) fn new(current: Voters) -> Self {
+        Self {
+            current,
+            former: Vec::new(),
+        }
+    }
+
+    /// Continues with another list. The grants by the present one last until `grants_end` at most.
+    pub(super) fn replace(&mut self, new: Voters, grants_end: Time, now: Time) {
+        let old = std::mem::replace(&mut self.current, new);
+        self.former.retain(|(_, until)| now < *until);
+        self.former.push((old, grants_end));
+    }
+
+    /// The lists that this node's vote names, without that of the candidate (R20).
+    pub(super) fn other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
+        let recent = self.former.iter().filter(|(_, until)| now < *until);
+        let lists = recent.map(|(list, _)| list).chain([&self.current]);
+        lists.filter(|list| *list != candidate).cloned().collect()
+    }
+}
+
+/// The lists of a running node and of the members that it receives, which decide on its next
+/// change.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KnownLists {
+    pub(super) own: Voters,
+    /// The node itself is among them.
+    pub(super) by_node: BTreeMap<MemberId, Voters>,
+}
+
+/// Why a running node can't change its list (R21).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ChangeError {
+    /// The lists differ by more than one node.
+    TooLarge,
+    /// The last change has not reached a majority.
+    Unfinished {
+        /// The voters that are silent, or have neither the present list nor the new one.
+        lagging: Vec<MemberId>,
+    },
+}
+
+impl KnownLists {
+    /// Checks that the node may continue with another list (R21).
+    pub fn check_change(&self, new: &Voters) -> Result<(), ChangeError> {
+        if !self.own.is_compatible(new) {
+            return Err(ChangeError::TooLarge);
+        }
+        // A voter that has the new list counts, or the last nodes to reload could not follow it.
+        let is_up_to_date = |id: &MemberId| {
+            let list = self.by_node.get(id);
+            list.is_some_and(|list| [&self.own, new].contains(&list))
+        };
+        let (up_to_date, lagging): (Vec<_>, Vec<_>) =
+            self.own.0.iter().copied().partition(is_up_to_date);
+        if *new == self.own || up_to_date.len() >= self.own.needed() {
+            Ok(())
+        } else {
+            Err(ChangeError::Unfinished { lagging })
+        }
+    }
+}
