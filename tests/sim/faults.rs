@@ -1,12 +1,13 @@
 //! The faults and the operators' commands of one run, drawn from its seed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
+use chinthe_core::{AdminState, OverrideTarget, OverrideValue, Voters};
 
 use crate::kernel::Request;
 use crate::machine::{
-    Common, Node, PathFaults, SERVICE, backend_name, member, node_name, vip_name,
+    Common, Node, PathFaults, SERVICE, backend_name, list, member, node_name, vip_name,
 };
 use crate::network::Quality;
 use crate::random::Random;
@@ -129,6 +130,11 @@ pub(crate) enum Fault {
     },
     /// SIGHUP.
     Reload(usize),
+    /// A reload with another list of voters. If the daemon refuses it, the old file is restored.
+    ChangeVoters {
+        machine: usize,
+        voters: Voters,
+    },
     /// A new daemon takes over.
     Upgrade(usize),
     Paths {
@@ -334,6 +340,42 @@ impl Faults {
                     reload(at + random.up_to(self.heal_at), before.clone(), 0);
                 }
             }
+        }
+        self.sort_events();
+    }
+
+    /// Adds changes of the list of voters, each by one node. Some nodes reload late or never, and
+    /// the operator doesn't wait for them.
+    pub(crate) fn add_changes_of_voters(&mut self, random: &mut Random, nodes: usize) {
+        let mut voters: BTreeSet<usize> = (0..nodes).collect();
+        let mut at = Duration::ZERO;
+        for _ in 0..=random.below(4) {
+            let changed = random.below(nodes);
+            if voters.len() == 1 || !voters.remove(&changed) {
+                voters.insert(changed);
+            }
+            let longest_pause = random.pick(&[Duration::from_millis(50), self.heal_at / 2]);
+            at += random.up_to(longest_pause);
+            for machine in 0..nodes {
+                let delay = Duration::from_millis(random.pick(&[0, 5, 5, 300, 5000]));
+                let voters = list(voters.iter().copied());
+                let change = Fault::ChangeVoters { machine, voters };
+                self.events.push((at + random.up_to(delay), change));
+            }
+        }
+        self.sort_events();
+    }
+
+    /// Restarts all nodes in turn, without a wait until they vote again.
+    pub(crate) fn add_rolling_restart(&mut self, random: &mut Random, nodes: usize) {
+        let first = random.below(nodes);
+        let turn = self.heal_at / nodes as u32;
+        let mut at = Duration::ZERO;
+        for machine in (first..nodes).chain(0..first) {
+            at += random.up_to(turn);
+            self.events.push((at, Fault::Terminate(machine)));
+            at += random.between(Duration::from_millis(20), Duration::from_millis(300));
+            self.events.push((at, Fault::Start(machine)));
         }
         self.sort_events();
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use chinthe_core::timing::LEASE_RENEWAL;
-use chinthe_core::{Input, Override};
+use chinthe_core::{Input, Override, Voters};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::faults::{Fault, OperatorCommand, Stall};
@@ -120,6 +120,7 @@ impl World {
                 self.machines[*machine].file = (node.clone(), *config);
             }
             Fault::Reload(machine) => self.reload(*machine),
+            Fault::ChangeVoters { machine, voters } => self.change_voters(*machine, voters),
             Fault::Upgrade(machine) => self.upgrade(*machine),
             Fault::Paths { machine, faults } => self.set_path_faults(*machine, *faults),
         }
@@ -157,7 +158,26 @@ impl World {
                 self.start(machine);
             }
         }
+        // All machines become voters again, at the same moment. That needs no steps.
+        for machine in 0..self.machines.len() {
+            if self.machines[machine].voters.take().is_some() {
+                self.reload(machine);
+            }
+        }
         self.check_invariants();
+    }
+
+    fn change_voters(&mut self, index: usize, voters: &Voters) {
+        let machine = &self.machines[index];
+        let daemon = machine.daemon.as_ref().filter(|_| machine.daemon_runs());
+        let lists = daemon.and_then(|daemon| {
+            let quorum = daemon.core.quorum()?;
+            Some(quorum.known_lists(daemon.core.members(), self.local(index)))
+        });
+        if lists.is_some_and(|lists| lists.check_change(voters).is_ok()) {
+            self.machines[index].voters = Some(voters.clone());
+            self.reload(index);
+        }
     }
 
     /// A machine's guard reports whether it reaches other machines on the VIPs' network.

@@ -118,6 +118,12 @@ impl Scenario {
         if random.coin() {
             faults.add_overload(random, nodes.len());
         }
+        if common.majority && random.coin() {
+            faults.add_changes_of_voters(random, nodes.len());
+        }
+        if common.majority && random.below(4) == 0 {
+            faults.add_rolling_restart(random, nodes.len());
+        }
         Self {
             seed,
             common,

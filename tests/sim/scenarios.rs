@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use chinthe_core::{AdminState, OverrideTarget, OverrideValue, ProbeMethod};
+use chinthe_core::{AdminState, OverrideTarget, OverrideValue, ProbeMethod, Quorum};
 
 use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, Node, member, node_name, vip_name};
+use crate::machine::{Common, Node, list, member, node_name, vip_name};
 use crate::ring::{Fate, follow};
 use crate::steps::{Effect, Place, Trigger};
 use crate::takeover::cluster_of;
@@ -135,6 +135,13 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
                 .set
                 .push((trigger, Effect::Delay(duration(time)?)));
         }
+        ["voters", voters, "on", ref names @ ..] => {
+            let voters = list(nodes(voters.split(','))?);
+            for machine in nodes(names.iter().copied())? {
+                let voters = voters.clone();
+                world.inject(&Fault::ChangeVoters { machine, voters });
+            }
+        }
         ["heal"] => {
             world
                 .traps
@@ -199,11 +206,11 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             to: node(to)?,
             cut: true,
         },
-        ["isolate", name] => {
-            let isolated = node(name)?;
+        ["isolate", ref names @ ..] => {
+            let isolated = nodes(names.iter().copied())?;
             Fault::Partition(
                 (0..world.machines.len() + CLIENTS)
-                    .map(|station| u8::from(station == isolated))
+                    .map(|station| u8::from(isolated.contains(&station)))
                     .collect(),
             )
         }
@@ -234,12 +241,11 @@ fn expect(world: &World, words: &[&str]) -> Result<(), String> {
     };
     let is_true = match *words {
         ["no", "holder"] => holders.is_empty(),
-        ["holder" | "holders", ref names @ ..] => {
-            holders
-                == names
-                    .iter()
-                    .map(|name| node(name))
-                    .collect::<Result<Vec<_>, _>>()?
+        ["holder" | "holders", ref names @ ..] => holders == nodes(names.iter().copied())?,
+        ["voters", voters, "on", name] => {
+            let daemon = world.machines[node(name)?].daemon.as_ref();
+            let quorum = daemon.and_then(|daemon| daemon.core.quorum());
+            quorum.map(Quorum::voters) == Some(&list(nodes(voters.split(','))?))
         }
         ["connections", "on", name] => {
             let owner = node(name)?;
@@ -269,6 +275,10 @@ fn expect(world: &World, words: &[&str]) -> Result<(), String> {
             term()
         ))
     }
+}
+
+fn nodes<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<usize>, String> {
+    names.map(node).collect()
 }
 
 fn node(name: &str) -> Result<usize, String> {

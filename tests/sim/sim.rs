@@ -13,8 +13,8 @@
 //! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
 //!   `takeover` (how long it takes), `scale` (up to 64 nodes), `overload` (late daemons), `splits`
 //!   (partly broken networks), `paths` (holders that clients don't reach), `ring` (where packets
-//!   are passed on), and `firewall` (nodes without communication). `replication` adds forwarders
-//!   and connections to a cluster.
+//!   are passed on), `voters` (restarts with a majority), and `firewall` (nodes without
+//!   communication). `replication` adds forwarders and connections to a cluster.
 
 #![allow(
     clippy::print_stdout,
@@ -52,4 +52,5 @@ mod sweep;
 mod takeover;
 mod trace;
 mod vectors;
+mod voters;
 mod world;
