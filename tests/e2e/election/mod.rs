@@ -17,6 +17,7 @@ mod quorum;
 mod random;
 mod spread;
 mod tracking;
+mod voters;
 pub(crate) mod wall_clock;
 
 use crate::support::harness::Test;
@@ -27,6 +28,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     failover::TESTS,
     handover::TESTS,
     quorum::TESTS,
+    voters::TESTS,
     tracking::TESTS,
     groups::TESTS,
     spread::TESTS,

@@ -1,0 +1,245 @@
+//! Changes of the list of voters, and their restarts.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::symlink;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+
+use crate::support::cluster::members;
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::{await_none, await_problem};
+use crate::support::program::Program;
+use crate::support::reload::{self, with};
+use crate::support::scene::{
+    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, PATIENCE, POST, Scene, has_vip,
+};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap).heavy(),
+    test_fn!(unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node),
+    test_fn!(all_nodes_report_a_node_that_does_not_vote_yet),
+];
+
+const GUIDE: &str = include_str!("../../../config/guide/procedures.md");
+
+/// The operator's directory. It also has the program under its usual name.
+const DIRECTORY: &str = "/run/operator";
+
+/// The guide's `ssh` and `scp` print their arguments, and wait until the test has carried them out.
+const REMOTE_COMMANDS: &str = r#"
+exec 3<&0
+ssh() { echo "ssh $*"; read -r <&3; }
+scp() { echo "scp $*"; read -r <&3; }
+"#;
+
+/// The file of three nodes, without a quorum.
+fn three_nodes() -> String {
+    with(POST, "\n\n[[vip]]", "\nha3 = \"192.168.56.23\"\n\n[[vip]]")
+}
+
+fn with_majority(file: &str) -> String {
+    with(file, "[cluster]\n", "[cluster]\nquorum = \"majority\"\n")
+}
+
+/// Starts ha1 to ha3 in a lab with five machines.
+fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Error>> {
+    let builder = scene::post(sandbox).config(ConfigSource::Text(file));
+    let lab = builder.nodes(5).without_daemons().start()?;
+    lab.nodes()[..3].iter().try_for_each(Node::start)?;
+    Ok(Scene::watch(lab)?)
+}
+
+/// The commands below a heading of the guide.
+fn commands(heading: &str) -> &'static str {
+    let section = GUIDE.split_once(&format!("### {heading}\n"));
+    let block = section.and_then(|(_, section)| section.split_once("```sh\n"));
+    let commands = block.and_then(|(_, block)| block.split_once("```"));
+    commands.expect("the guide has this task").0
+}
+
+/// Runs a task of the guide. The variable `nodes` keeps its value for the next one.
+fn follow(lab: &Lab, heading: &str) -> Outcome {
+    eprintln!("task: {heading}");
+    let prepare = commands("Prepare");
+    let task = commands(heading);
+    let script = format!("{REMOTE_COMMANDS}{prepare}. ./saved\n{task}declare -p nodes >saved");
+    let mut shell = Command::new("bash")
+        .args(["-ec", &script])
+        .current_dir(DIRECTORY)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut replies = shell.stdin.take().expect("it is a pipe");
+    let requests = shell.stdout.take().expect("it is a pipe");
+    for request in BufReader::new(requests).lines() {
+        run_remotely(lab, &request?.split(' ').collect::<Vec<_>>())?;
+        writeln!(replies)?;
+    }
+    assert!(shell.wait()?.success());
+    Ok(())
+}
+
+/// Carries out `ssh` or `scp`. The lab has installed program and secret, and stands in for systemd.
+fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
+    let node = |host: &str| lab.node(if host == "spare" { "ha4" } else { host });
+    // Without `--node`, a node finds its name by its address.
+    let start = |node: &Node| {
+        node.start_with(|command| _ = command.args(["run", "--config"]).arg(node.config()))
+    };
+    let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(PATIENCE));
+    match *words {
+        ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
+        ["scp", "chinthe.toml", target] => {
+            let host = target.trim_end_matches(":/etc/chinthe/");
+            fs::copy(format!("{DIRECTORY}/chinthe.toml"), node(host)?.config())?;
+        }
+        ["ssh", host, "systemctl", "enable", "--now", "chinthe"] => start(node(host)?)?,
+        ["ssh", host, "systemctl", "disable", "--now", "chinthe"] => _ = stop(node(host)?)?,
+        ["ssh", host, "systemctl", "restart", "chinthe"] => {
+            stop(node(host)?)?;
+            start(node(host)?)?;
+        }
+        ["ssh", host, "chinthe", ref arguments @ ..] => {
+            let node = node(host)?;
+            let mut command = node.command();
+            command.args(arguments).arg("--config").arg(node.config());
+            command.succeed()?;
+        }
+        ["ssh", host, ref line @ ..] => {
+            let script = format!("PATH={DIRECTORY}:$PATH; {}", line.join(" "));
+            let mut shell = node(host)?.machine().command("sh");
+            shell.args(["-c", &script]).succeed()?;
+        }
+        _ => return Err(format!("unknown command {words:?}").into()),
+    }
+    Ok(())
+}
+
+/// Waits until these nodes have no problem, and checks that they are all voters.
+fn await_voters(lab: &Lab, machines: &[&str]) -> Outcome {
+    await_none(lab, machines)?;
+    for name in machines {
+        let majority = &lab.node(name)?.status()?["majority"];
+        assert_eq!(majority["expected_nodes"], machines.len(), "{name}");
+        assert_eq!(majority["present"], machines.len(), "{name}");
+    }
+    Ok(())
+}
+
+fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
+    sandbox: Sandbox,
+) -> Outcome {
+    let scene = start(sandbox, three_nodes())?;
+    let lab = &scene.lab;
+    let all = ["ha1", "ha2", "ha3", "ha4", "ha5"];
+    fs::create_dir(DIRECTORY)?;
+    symlink(CHINTHE, format!("{DIRECTORY}/chinthe"))?;
+    fs::write(format!("{DIRECTORY}/chinthe.toml"), three_nodes())?;
+    fs::write(format!("{DIRECTORY}/secret"), "")?;
+    fs::write(format!("{DIRECTORY}/saved"), "")?;
+    follow(lab, "Turn the quorum on")?;
+    await_voters(lab, &all[..3])?;
+    scene.await_home()?;
+
+    let began = Instant::now();
+    follow(lab, "Add a voter")?;
+    await_voters(lab, &all)?;
+    follow(lab, "Restart all voters")?;
+    follow(lab, "Remove a voter")?;
+    await_voters(lab, &all[..3])?;
+    scene.await_home()?;
+    let ha1 = scene.node("ha1")?;
+    scene.node("ha3")?.power_off()?;
+    lab.wait_for("ha3 to be dead", PATIENCE, || {
+        members(ha1).get("ha3").is_some_and(|state| state == "dead")
+    })?;
+    follow(lab, "Replace a voter")?;
+    await_voters(lab, &["ha1", "ha2", "ha4"])?;
+
+    // A wait for votes would take `hang_timeout`.
+    let gap = scene.client.gap(began);
+    let mut spans = scene.arp_monitor.spans();
+    spans.retain(|span| span.last >= began);
+    let silences = spans.windows(2).map(|two| two[1].first - two[0].last);
+    let silence = silences.max().unwrap_or_default();
+    eprintln!("longest time between two answers: {gap:?} for HTTP, {silence:?} for ARP");
+    assert!(gap.max(silence) < FAILOVER);
+    let holders: Vec<&str> = spans.iter().map(|span| &*span.answerer).collect();
+    assert_eq!(
+        holders.len(),
+        3,
+        "only the restart of ha1 moves the VIP: {holders:?}"
+    );
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbox) -> Outcome {
+    let three = with_majority(&three_nodes());
+    let add = |file: &str, line: &str| with(file, "\n\n[[vip]]", &format!("\n{line}\n\n[[vip]]"));
+    let four = add(&three, "ha4 = \"192.168.56.24\"");
+    let five = add(&four, "ha5 = \"192.168.56.25\"");
+    let scene = start(sandbox, three.clone())?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let ha3 = scene.node("ha3")?;
+    let began = Instant::now();
+    let term = reload::term(ha1)?;
+
+    fs::write(ha3.config(), &five)?;
+    for command in ["reload", "upgrade"] {
+        let output = ha3.command().arg(command).exit_with(&[1])?;
+        let steps = "add `ha4` and start it; then add `ha5`";
+        assert!(output.contains(steps), "{output}");
+    }
+    reload::change(ha3, &four)?;
+    fs::write(ha3.config(), &five)?;
+    let output = ha3.command().arg("reload").exit_with(&[1])?;
+    assert!(output.contains("list: `ha1`, `ha2`, `ha4`"), "{output}");
+
+    // Nothing checks a start.
+    ha3.terminate()?;
+    ha3.start()?;
+    await_problem(lab, "ha1", "voters_differ", &["`ha3`"])?;
+    await_problem(lab, "ha3", "voters_differ", &["`ha1`"])?;
+
+    let ha4 = scene.node("ha4")?;
+    fs::write(ha4.config(), with(&three, "ha2 = 100", "ha4 = 200"))?;
+    ha4.start()?;
+    await_problem(lab, "ha1", "node_unlisted", &["`ha4`"])?;
+    await_problem(lab, "ha4", "node_unlisted", &["`ha4`"])?;
+    let output = ha1.command().args(["explain", "vi_1"]).succeed()?;
+    assert!(output.contains("it is not in its"), "{output}");
+    assert!(!has_vip(ha4.machine()));
+    assert_eq!(reload::term(ha1)?, term);
+    reload::answers(&scene, began, 40)?;
+    Ok(())
+}
+
+fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
+    let timeout = format!(
+        "[cluster]\nhang_timeout = '{}s'\n",
+        LONG_HANG_TIMEOUT.as_secs()
+    );
+    let file = with(&with_majority(&three_nodes()), "[cluster]\n", &timeout);
+    let scene = start(sandbox, file)?;
+    let lab = &scene.lab;
+    let ha3 = scene.node("ha3")?;
+    ha3.terminate()?;
+    ha3.wait_exit(PATIENCE)?;
+    let started_at = Instant::now();
+    ha3.start()?;
+    await_problem(lab, "ha1", "voter_starting", &["`ha3`"])?;
+    lab.wait_for("ha3 to lack nothing but its vote", PATIENCE, || {
+        let refusal = ha3.get("/readyz").err();
+        refusal.is_some_and(|error| error.to_string().contains("not ready: voting"))
+    })?;
+    ha3.command().arg("status").exit_with(&[3])?;
+    await_none(lab, &["ha3"])?;
+    assert!(started_at.elapsed() > LONG_HANG_TIMEOUT);
+    ha3.get("/readyz")?;
+    await_none(lab, &["ha1", "ha2"])
+}
