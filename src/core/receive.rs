@@ -7,13 +7,14 @@ use super::Core;
 use super::advertise::may_beacon;
 use super::election;
 use super::event::{Claimant, Output};
-use super::ids::{BackendId, MemberId, ServiceId};
+use super::ids::{BackendId, MemberId, ServiceId, VipId};
 use super::members::News;
 use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
 use super::node::NodeState;
 use super::services::Service;
 use super::time::Time;
 use super::transition::VipState;
+use super::vip::VipInstance;
 
 impl Core {
     pub(super) fn receive(
@@ -298,22 +299,32 @@ impl Core {
         mut request: VoteRequest,
         now: Time,
     ) {
+        request
+            .vips
+            .retain(|requested| self.may_vote_for(from, requested.vip, requested.term, now));
         let Some(quorum) = &mut self.node.quorum else {
             return;
         };
-        // The member sent this request before its resignation, which arrived first.
-        request.vips.retain(|requested| {
-            !self
-                .node
-                .members
-                .has_resigned(from, requested.vip, requested.term)
-        });
         if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
             self.effects.push(Output::Send {
                 to: from,
                 message: Message::Grant(grant),
             });
         }
+    }
+
+    /// Whether a member's request for a term of a VIP is still valid, and no better node claims the
+    /// VIP (R12).
+    fn may_vote_for(&self, member: MemberId, vip: VipId, term: u32, now: Time) -> bool {
+        let members = &self.node.members;
+        // A resignation can overtake the last request.
+        let has_resigned = members.has_resigned(member, vip, term);
+        let claims = members.advertised(member, vip).is_some_and(|vip| vip.claims);
+        let is_outranked = |own: &VipInstance| {
+            let situation = own.situation(&self.node.context(now));
+            situation.prefers_other_claim_to(member, own.election.claims())
+        };
+        !(has_resigned || claims && self.vip(vip).is_some_and(is_outranked))
     }
 
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {

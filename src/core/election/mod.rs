@@ -184,8 +184,8 @@ impl Election {
             return Backup(None);
         }
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
-        let claimed_until =
-            || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
+        let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
+        let claimed_until = || situation.waits_for_claims_until(goes_first);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);
             return Backup(None);
@@ -238,7 +238,7 @@ impl Election {
             .min(attempt.claimed_at + situation.claim_time());
         let has_grants = until >= now + half.min(situation.timing.hold());
         if vacancy.needs_only_last_probes()
-            && (!has_grants || situation.claimed_until(|_| true).is_some())
+            && (!has_grants || situation.waits_for_claims_until(|_| true).is_some())
         {
             vacancy.repeat_last_probes();
             return Claiming(

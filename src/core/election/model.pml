@@ -85,7 +85,11 @@ byte calm;                              /* 0 while faults happen, then 1, and 2 
 #define granted         (MAJORITY -> median(my.grants[0], my.grants[1], my.grants[2]) : HOLD)
 #define limit(ticks)    (with(R13) -> min(ticks, granted) : ticks)
 
-/* R9. Node 2 doesn't preempt. Each node misjudges the other's age by one unit, in favour of staying. */
+/* R6: a node with the majority's votes waits for no other claim. */
+#define respects_claims (!MAJORITY || !granted)
+
+/* R9, without a majority. Node 2 doesn't preempt, or only wins a tie. Each node misjudges the other's age by
+   one unit, in favour of staying. */
 #define is_older(a, b, units) (node[a].age >= node[b].age + units)
 #define yields_to(n) (my.holders & 1 << n && \
     (me == 2 -> is_older(n, me, 2 + 1) : n > me && !(n == 2 && is_older(me, n, 4 - 1))))
@@ -146,7 +150,7 @@ active [3] proctype daemon() {
     /* R7 */
     :: d_step { in(Claiming) && my.claim <= CLAIM_TIME / 2 -> send_claim() }
     /* R5, R6. Or the node isn't eligible any more. */
-    :: d_step { in(Claiming) && (my.holders || outranked && with(R6_withdrawal)) -> step_back() }
+    :: d_step { in(Claiming) && (my.holders || outranked && respects_claims && with(R6_withdrawal)) -> step_back() }
     :: d_step { in(Claiming) && fault; step_back() }
     /* R4: the order. It ends with the claim (R7) and with the grants (R13). */
     :: d_step { in(Claiming) && (my.probed || ONLY_VOTES) && my.claim && granted && !my.holders ->
@@ -183,7 +187,8 @@ active [3] proctype daemon() {
     od
 }
 
-#define may_probe  (!ONLY_VOTES && !my.probed && !waits(me) && (in(Claiming) && granted || in(Backup) && !with(R4_order)))
+#define may_probe  (!ONLY_VOTES && !my.probed && !(waits(me) && respects_claims) && \
+                    (in(Claiming) && granted || in(Backup) && !with(R4_order)))
 #define gets_reply (PROBES && with(R4) && count(answers) > 0)
 
 inline open_fence() {

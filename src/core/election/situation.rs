@@ -68,6 +68,28 @@ impl Situation<'_> {
         ends.max().filter(|until| self.now < *until)
     }
 
+    /// Until when this node waits for the claims of the members with such ranks (R6).
+    ///
+    /// The votes of a majority outweigh all claims. The sender of a claim may never receive this
+    /// node, and would then never withdraw.
+    pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
+        self.claimed_until(counts)
+            .filter(|_| self.granted_until() <= Some(self.now))
+    }
+
+    /// Whether this node gives a claiming member no vote, because a node of higher rank claims the
+    /// VIP, too (R12). `claims`: this node has a claim itself.
+    ///
+    /// Two candidates that don't receive each other can each have half of the votes. The votes for
+    /// the lower rank then expire, and go to the higher one.
+    pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
+        let mut all = self.members.advertising(self.vip);
+        all.find(|(id, ..)| *id == member).is_some_and(|other| {
+            let is_better = |rank| rank > Rank::of(&other);
+            claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
+        })
+    }
+
     pub(super) fn claim_time(&self) -> Duration {
         timing::claim_time(self.vips)
     }
