@@ -97,6 +97,7 @@ fn cluster(words: &[&str]) -> Result<World, String> {
             "majority" => common.majority = true,
             "one-seed" => common.one_seed = true,
             "no-probes" => common.probe_method = ProbeMethod::Timeout,
+            "slow" => common.interval = Duration::from_millis(500),
             "no-preempt" => nodes.iter_mut().for_each(|node| node.preempt = false),
             other => return Err(format!("unknown option `{other}`")),
         }
@@ -178,6 +179,11 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             daemon: true,
             guard: true,
         },
+        ["suspend", name] => Fault::Pause {
+            machine: node(name)?,
+            clock_stands: true,
+        },
+        ["resume", name] => Fault::Resume(node(name)?),
         ["continue", name] => Fault::Continue(node(name)?),
         [verb @ ("unplug" | "plug"), name] => Fault::Link {
             machine: node(name)?,

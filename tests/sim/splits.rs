@@ -74,6 +74,28 @@ fn after_a_split_a_node_that_may_not_preempt_leaves_the_vip_to_the_older_holder(
 }
 
 #[test]
+fn a_backup_of_equal_priority_that_was_cut_off_leaves_the_vip_to_the_older_holder() {
+    for seed in 0..20 {
+        // The second node has the higher address.
+        let equals = [Node::plain(100), Node::plain(100)];
+        let common = Common::defaults(false);
+        let mut world = World::new(seed, &equals, &common, &[0, 0], Trace::silent());
+        world.inject_for(&Fault::Start(0), SECOND * 3);
+        world.inject_for(&Fault::Start(1), SECOND * 3);
+        separate_first(&mut world, true);
+        let blip = world.random.between(SECOND / 2, SECOND * 4);
+        world.run_to(world.now + blip);
+        assert_eq!(holders(&world), [0, 1]);
+        let healed_at = world.now;
+        separate_first(&mut world, false);
+        world.run_to(healed_at + SECOND * 3);
+        let transitions = world.invariants.transitions_since(healed_at);
+        assert_eq!((holders(&world), transitions), (vec![0], 1), "seed {seed}");
+        assert_eq!(world.invariants.violations, []);
+    }
+}
+
+#[test]
 fn after_a_split_the_preempt_delay_counts_from_the_repair() {
     for seed in 0..40 {
         let common = Common {

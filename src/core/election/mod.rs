@@ -299,7 +299,7 @@ impl Election {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
             self.release(None, cause, situation.now);
-        } else if let Some(winner) = situation.winner_of_conflict(since) {
+        } else if let Some(winner) = situation.winner_of_conflict(since, self.term) {
             self.release(Some(winner), Cause::Conflict, situation.now);
         } else {
             self.wake_at(ends_at);

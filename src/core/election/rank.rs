@@ -29,6 +29,12 @@ impl Rank {
             address: member.address(),
         }
     }
+
+    /// Whether only the tie-breakers separate two nodes. The policy moves no VIP for those.
+    pub(super) fn ties_with(self, other: Self) -> bool {
+        let merit = |rank: Self| (rank.is_pinned, rank.is_fit, rank.effective_priority);
+        merit(self) == merit(other)
+    }
 }
 
 /// The other node that holds a VIP and is alive. Of several, the one with the highest rank.

@@ -148,28 +148,37 @@ impl Situation<'_> {
         }
     }
 
-    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`.
+    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`, and
+    /// has this `term`.
     ///
     /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
     /// are never alive together.
-    pub(super) fn winner_of_conflict(&self, since: Time) -> Option<MemberId> {
+    pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
         let others = others.filter(|(_, member, _)| {
             member.advertised_at() >= since && member.is_present(self.now)
         });
         others
-            .filter(|other| self.yields_to(other, since))
+            .filter(|other| self.yields_to(other, since, term))
             .max_by_key(Rank::of)
             .map(|(id, ..)| id)
     }
 
-    fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time) -> bool {
+    fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time, term: u32) -> bool {
+        // With a majority, a second holder is one whose clock has stood still (A3). Its votes have
+        // gone to the newer hold, and the age of its own hold is too low.
+        if self.quorum.is_some() && vip.term != term {
+            return vip.term > term;
+        }
         let own_age = self.now.since(since);
         let other_age = vip.held_for + self.now.since(member.advertised_at());
+        let is_tie = self.own.rank.ties_with(Rank::of(other));
         if self.own.rank > Rank::of(other) {
-            !self.own.preempts && other_age > own_age + SENIORITY / 2
+            let preempts = self.own.preempts && !is_tie;
+            !preempts && other_age > own_age + SENIORITY / 2
         } else {
-            vip.preempts() || own_age <= other_age + SENIORITY
+            let is_preempted = vip.preempts() && !is_tie;
+            is_preempted || own_age <= other_age + SENIORITY
         }
     }
 }
