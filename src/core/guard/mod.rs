@@ -379,6 +379,7 @@ impl Guard {
         let (mut released, mut new, mut extended) =
             (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         let mut probed_since_read = ADDRESSES_PER_READ;
+        let mut has_new_ring = false;
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
             let Some(&at) = self.positions.get(&id) else {
@@ -424,6 +425,7 @@ impl Guard {
                     if vip.ring() != before {
                         self.renewal_due = now;
                     }
+                    has_new_ring |= vip.has_hold() && vip.ring().next != before.next;
                 }
                 VipOrder::Route { until } => {
                     if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some()
@@ -450,6 +452,11 @@ impl Guard {
             .extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
         self.steps
             .extend((!new.is_empty()).then_some(Step::Start(new)));
+        // After a conflict, the next announcement brings the clients of the other holder here.
+        // Without the ring's rules the kernel would reset their connections, and a renewal doesn't
+        // wait until the kernel has the rules.
+        self.steps
+            .extend(has_new_ring.then_some(Step::Act(Action::UpdateMoveRules)));
     }
 
     fn take_step(&mut self, step: Step, now: Time) {
@@ -885,9 +892,8 @@ fn without(vips: &[usize], others: &[usize]) -> Vec<usize> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_replies_are_read_before_the_first_probe_and_long_before_they_can_fill_the_socket() {
-        let vip = |id| GuardVip {
+    fn vip(id: u64) -> GuardVip {
+        GuardVip {
             id: VipId(id),
             addresses: vec![[192, 0, 2, 1].into(); 2],
             subnets: Vec::new(),
@@ -895,7 +901,41 @@ mod tests {
             interface: String::new(),
             is_routed: false,
             inherited: Inherited::default(),
+        }
+    }
+
+    #[test]
+    fn a_holder_waits_for_the_rules_of_a_new_ring_before_it_announces_the_vip() {
+        let now = Time::ZERO;
+        let mut guard = Guard::new(vec![vip(0)], crate::timing::SLOWEST, now);
+        let mut actions_after = |orders: &[VipOrder]| -> Vec<Action> {
+            let orders = orders.iter().map(|order| (VipId(0), *order));
+            guard.handle(Event::Orders(orders.collect()), now);
+            guard.handle(Event::Deadline, now);
+            std::iter::from_fn(|| guard.next_action(now)).collect()
         };
+        actions_after(&[VipOrder::Hold {
+            until: now + Duration::from_secs(1),
+            term: 1,
+            opens_fence: false,
+        }]);
+        let ring = Ring {
+            next: Some(Mac([2; 6])),
+            steps: 2,
+            is_in_doubt: true,
+        };
+        assert_eq!(
+            actions_after(&[VipOrder::SetRing(ring), VipOrder::Announce { restart: true }]),
+            [
+                Action::UpdateMoveRules,
+                Action::Renew(vec![0]),
+                Action::Announce(vec![(0, false)])
+            ]
+        );
+    }
+
+    #[test]
+    fn the_replies_are_read_before_the_first_probe_and_long_before_they_can_fill_the_socket() {
         let mut guard = Guard::new(
             (0..500).map(vip).collect(),
             crate::timing::SLOWEST,
