@@ -622,7 +622,7 @@ impl Core {
         }
         if let Some(resignation) = vip.resignation.take() {
             self.node.record_release(resignation, now);
-            self.outbox.broadcast(resignation, &self.node.members, now);
+            self.outbox.broadcast(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
             // The guard has opened the fence of this VIP for the length of its hold. One that has
@@ -653,13 +653,18 @@ impl Core {
         self.node.is_ready()
     }
 
-    /// Whether the process can end: every VIP is released, and every resignation acknowledged.
+    /// Whether the process can end: every VIP is released, and the running members have acknowledged that.
     pub fn is_stopped(&self) -> bool {
         let has_released = self
             .vips
             .iter()
             .all(|vip| vip.state() == VipState::Initialize);
-        self.node.stop.is_some() && has_released && self.outbox.is_empty()
+        let mut recipients = self
+            .outbox
+            .recipients()
+            .filter_map(|id| self.members().get(id));
+        let is_awaited = |member: &Member| member.is_present(self.decided_at);
+        self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
     /// Whether the driver sends a beacon with the advertisement that it sends now.

@@ -43,7 +43,14 @@ impl Core {
                 self.effects.push(Output::Send { to: from, message });
                 self.receive_resignation(from, resignation, now);
             }
-            Message::Acknowledgement(id) => self.outbox.acknowledge(from, id),
+            Message::Acknowledgement(id) => {
+                let acknowledged = self.outbox.acknowledge(from, id);
+                if let Some(own) = acknowledged.filter(|own| own.successor == Some(from)) {
+                    self.in_election(own.vip, now, |election, _| {
+                        election.successor_acknowledged()
+                    });
+                }
+            }
             Message::VoteRequest(request) => {
                 self.receive_vote_request(from, incarnation, request, now)
             }
@@ -284,7 +291,10 @@ impl Core {
         let Some(request) = quorum.next_request(now, advertises) else {
             return;
         };
-        for (to, _) in self.node.members.alive_or_suspect(now) {
+        // A node that receives nothing can still have the votes of members that seem dead to it.
+        let returns_votes = !request.unused.is_empty();
+        let members = self.node.members.iter();
+        for (to, _) in members.filter(|(_, member)| returns_votes || member.is_present(now)) {
             self.effects.push(Output::Send {
                 to,
                 message: Message::VoteRequest(request.clone()),
@@ -319,7 +329,9 @@ impl Core {
         let members = &self.node.members;
         // A resignation can overtake the last request.
         let has_resigned = members.has_resigned(member, vip, term);
-        let claims = members.advertised(member, vip).is_some_and(|vip| vip.claims);
+        let claims = members
+            .advertised(member, vip)
+            .is_some_and(|vip| vip.claims);
         let is_outranked = |own: &VipInstance| {
             let situation = own.situation(&self.node.context(now));
             situation.prefers_other_claim_to(member, own.election.claims())

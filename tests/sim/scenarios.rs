@@ -196,6 +196,12 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             },
             OverrideValue::State(AdminState::Drain),
         ),
+        ["ready", name] => command(
+            OverrideTarget::Node {
+                node: node_name(node(name)?),
+            },
+            OverrideValue::State(AdminState::Ready),
+        ),
         ["move", name] => command(
             OverrideTarget::Vip { vip: vip_name(0) },
             OverrideValue::Holder(Some(member(node(name)?))),

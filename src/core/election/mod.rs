@@ -429,6 +429,13 @@ impl Election {
         }
     }
 
+    /// The successor has received this node's resignation.
+    pub(crate) fn successor_acknowledged(&mut self) {
+        if let Backup(Some(vacancy)) = &mut self.state {
+            vacancy.is_unacknowledged = false;
+        }
+    }
+
     /// An operator moves the VIP here from a machine outside the cluster, which removes the address
     /// just after this node has added it.
     pub(crate) fn adopt(&mut self, situation: &Situation<'_>) {

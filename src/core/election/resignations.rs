@@ -32,24 +32,19 @@ struct Pending {
 }
 
 impl Outbox {
-    /// Numbers a resignation and sends it to all members. The successor gets it even if it is
-    /// silent: it may hold the VIP behind a network split that has just healed, and only other
-    /// members may have received its advertisements.
-    pub(crate) fn broadcast(&mut self, resignation: Resignation, members: &Members, now: Time) {
+    /// Numbers a resignation and sends it to all members, also to silent ones: a holder that
+    /// receives nothing can still have their votes (R11).
+    pub(crate) fn broadcast(&mut self, resignation: Resignation, members: &Members) {
         self.last_id = self.last_id.wrapping_add(1);
         // A resignation also ends all earlier terms.
         self.messages
             .retain(|message| message.resignation.vip != resignation.vip);
-        for (to, member) in members.iter() {
-            if member.is_present(now) || resignation.successor == Some(to) {
-                self.push(
-                    to,
-                    Resignation {
-                        id: self.last_id,
-                        ..resignation
-                    },
-                );
-            }
+        let numbered = Resignation {
+            id: self.last_id,
+            ..resignation
+        };
+        for (to, _) in members.iter() {
+            self.push(to, numbered);
         }
     }
 
@@ -66,10 +61,12 @@ impl Outbox {
         });
     }
 
-    /// Removes the message that `from` has acknowledged.
-    pub(crate) fn acknowledge(&mut self, from: MemberId, id: u32) {
-        self.messages
-            .retain(|message| message.to != from || message.resignation.id != id);
+    /// Removes the message that `from` has acknowledged, and returns it.
+    pub(crate) fn acknowledge(&mut self, from: MemberId, id: u32) -> Option<Resignation> {
+        let is_acknowledged =
+            |message: &Pending| (message.to, message.resignation.id) == (from, id);
+        let position = self.messages.iter().position(is_acknowledged)?;
+        Some(self.messages.remove(position).resignation)
     }
 
     /// Returns the messages to send now, and schedules their next attempts.
@@ -92,9 +89,9 @@ impl Outbox {
         self.messages.iter().map(|message| message.send_at).min()
     }
 
-    /// Whether all messages are acknowledged or given up.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.messages.is_empty()
+    /// The members that have not acknowledged all messages yet.
+    pub(crate) fn recipients(&self) -> impl Iterator<Item = MemberId> {
+        self.messages.iter().map(|message| message.to)
     }
 }
 
@@ -128,11 +125,11 @@ mod tests {
         outbox.acknowledge(MemberId(3), 7);
         outbox.acknowledge(PEER, 6);
         assert!(
-            !outbox.is_empty(),
+            outbox.recipients().eq([PEER]),
             "another member or another message was acknowledged"
         );
         outbox.acknowledge(PEER, 7);
-        assert!(outbox.is_empty());
+        assert_eq!(outbox.recipients().count(), 0);
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) vips: usize,
     pub(crate) started_at: Time,
     pub(crate) fence_closes_at: Time,
+    /// When this node last released the VIP for lack of votes.
+    pub(crate) lost_majority_at: Time,
 }
 
 /// This node as a candidate.
@@ -97,7 +99,13 @@ impl Situation<'_> {
     /// Whether this node wants the VIP, and could get the votes for it (R15).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
-        let voters = || self.members.count_receivers_of(self.me, lately, self.now) + 1;
+        // A holder that receives nothing can lose its majority before the members count as dead.
+        let since = self.lost_majority_at;
+        let voters = || {
+            self.members
+                .count_receivers_of(self.me, lately, since, self.now)
+                + 1
+        };
         self.own.wants_vip
             && self
                 .quorum
@@ -164,7 +172,12 @@ impl Situation<'_> {
             .map(|(id, ..)| id)
     }
 
-    fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time, term: u32) -> bool {
+    fn yields_to(
+        &self,
+        other @ (_, member, vip): &Advertising<'_>,
+        since: Time,
+        term: u32,
+    ) -> bool {
         // With a majority, a second holder is one whose clock has stood still (A3). Its votes have
         // gone to the newer hold, and the age of its own hold is too low.
         if self.quorum.is_some() && vip.term != term {

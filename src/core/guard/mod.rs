@@ -925,7 +925,10 @@ mod tests {
             is_in_doubt: true,
         };
         assert_eq!(
-            actions_after(&[VipOrder::SetRing(ring), VipOrder::Announce { restart: true }]),
+            actions_after(&[
+                VipOrder::SetRing(ring),
+                VipOrder::Announce { restart: true }
+            ]),
             [
                 Action::UpdateMoveRules,
                 Action::Renew(vec![0]),

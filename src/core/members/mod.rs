@@ -534,15 +534,21 @@ impl Members {
     }
 
     /// How many members that are alive or suspect had received `me` within `time` when they last
-    /// advertised.
-    pub(super) fn count_receivers_of(&self, me: MemberId, time: Duration, now: Time) -> usize {
+    /// advertised. Advertisements from before `since` don't count.
+    pub(super) fn count_receivers_of(
+        &self,
+        me: MemberId,
+        time: Duration,
+        since: Time,
+        now: Time,
+    ) -> usize {
         let receives = |member: &Member| {
             member
                 .last_receipt_from(me)
                 .is_some_and(|at| member.advertised_at.since(at) < time)
         };
         self.alive_or_suspect(now)
-            .filter(|(_, member)| receives(member))
+            .filter(|(_, member)| member.advertised_at >= since && receives(member))
             .count()
     }
 
@@ -738,6 +744,6 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
 }
 
 /// The silence after which a member with this advertisement interval is suspect.
-fn suspect_after(interval: Duration) -> Duration {
+pub(crate) fn suspect_after(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }

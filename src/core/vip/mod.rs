@@ -127,6 +127,10 @@ impl VipInstance {
             vips: node.vip_count,
             started_at: node.started_at,
             fence_closes_at: node.fence_closes_at,
+            lost_majority_at: match self.released {
+                Some((at, Cause::NoMajority)) => at,
+                _ => Time::ZERO,
+            },
         }
     }
 
