@@ -6,7 +6,7 @@
      WITHOUT=R15          the protocol without one rule, which has to break the promise
 
    Nodes claim in any order, so the result doesn't depend on the slots. A fault is a node that stops or restarts, a
-   holder that releases, a return of votes that is lost, or a claim of a node that has not noticed a cut yet. */
+   lost resignation or return of votes, or a claim that crosses another one or precedes the notice of a cut. */
 
 mtype = { Backup, Claiming, Holding, Down };
 mtype = { Nothing, R6_majority, R12_rank, R15 };
@@ -17,7 +17,6 @@ mtype = { Nothing, R6_majority, R12_rank, R15 };
 
 typedef Node {                  /* The index of a node is its rank: node 3 is the best one. */
     mtype state = Backup;
-    bool unsent;                /* the claim is not sent yet, so it can cross another one */
     byte deaf_to;               /* a bit for each node whose messages don't arrive here */
     byte vote = NO_NODE;        /* the node to which this one has granted the VIP */
     byte promise                /* timer: that grant, or the wait of a new daemon (R14) */
@@ -46,19 +45,20 @@ byte vacant_ticks;              /* since the faults have ended */
 #define reports_holder(n)  (reaches(n, me) && receives_holder(n))
 
 /* R6 */
-#define claims_at(a, b)  (node[a].state == Claiming && !node[a].unsent && reaches(a, b))
+#define claims_at(a, b)  (node[a].state == Claiming && reaches(a, b))
 #define foreign_claim(n) (n != me && claims_at(n, me))
 #define better_claim(n)  (n > me && claims_at(n, me))
 
 /* R12: a voter that receives a better claim gives this candidate no vote. */
-#define has_vote(n)  (node[n].vote == me && reaches(n, me))
-#define has_majority (count(has_vote) > 2)
-#define outranked(n) (me < 1 && claims_at(1, n) || me < 2 && claims_at(2, n) || me < 3 && claims_at(3, n))
-#define may_grant(n) (reaches(me, n) && (!node[n].promise || node[n].vote == me) && \
-                      (holds(me) || !with(R12_rank) || !outranked(n)))
+#define has_vote(n)     (node[n].vote == me && reaches(n, me))
+#define has_majority    (count(has_vote) > 2)
+#define outranked(a, n) (a < 1 && claims_at(1, n) || a < 2 && claims_at(2, n) || a < 3 && claims_at(3, n))
+#define may_grant(n, a) (reaches(a, n) && (holds(a) || node[a].state == Claiming && !(with(R12_rank) && outranked(a, n))))
+#define renews(n)       (node[n].vote != NO_NODE && may_grant(n, node[n].vote))
 
+/* The first request. The clock renews the promises. */
 inline request_vote(n) {
-    d_step { (my.state == Claiming || holds(me)) && node[n].promise < GRANT_TIME && may_grant(n) ->
+    d_step { !node[n].promise && may_grant(n, me) ->
         printf("node %d votes for node %d\n", n, me); node[n].vote = me; node[n].promise = GRANT_TIME }
 }
 
@@ -66,7 +66,7 @@ inline return_vote(n) {
     if :: node[n].vote == me && reaches(me, n) -> node[n].vote = NO_NODE; node[n].promise = 0 :: else fi
 }
 
-inline enter(next) { printf("node %d enters %e\n", me, next); my.state = next; my.unsent = (next == Claiming) }
+inline enter(next) { printf("node %d enters %e\n", me, next); my.state = next }
 
 /* R11, R12: a resignation or a return ends the promises where it arrives. */
 inline step_back() { enter(Backup); return_vote(0); return_vote(1); return_vote(2); return_vote(3) }
@@ -79,17 +79,15 @@ active [4] proctype daemon() {
     started;
     do
     :: d_step { my.state == Backup && may_claim && !any(reports_holder) && !any(foreign_claim) -> enter(Claiming) }
-    :: d_step { my.unsent -> my.unsent = false }
-    :: d_step { my.state == Claiming && !my.unsent && must_withdraw -> step_back() }
-    :: d_step { my.state == Claiming && !my.unsent && !must_withdraw && has_majority &&
+    :: d_step { my.state == Claiming && must_withdraw -> step_back() }
+    :: d_step { my.state == Claiming && !must_withdraw && has_majority &&
                 !(respects_claims && any(foreign_claim)) -> enter(Holding) }
     :: d_step { holds(me) && !has_majority -> step_back() }
     :: request_vote(0)
     :: request_vote(1)
     :: request_vote(2)
     :: request_vote(3)
-    :: d_step { my.state == Backup && !may_claim && fault; enter(Claiming) }
-    :: d_step { holds(me) && fault; step_back() }
+    :: d_step { my.state == Backup && fault; enter(Claiming) }
     :: d_step { (holds(me) || my.state == Claiming) && fault; enter(Backup) }
     :: d_step { runs(me) && fault; enter(Backup); my.vote = NO_NODE; my.promise = GRANT_TIME }
     :: d_step { runs(me) && fault; enter(Down); my.vote = NO_NODE; my.promise = 0 }
@@ -109,13 +107,13 @@ active proctype clock() {
     }
     do
     /* `timeout` is true when no other step is possible. */
-    :: atomic { if :: calm && timeout :: fault fi; d_step {
+    :: atomic { calm && timeout; d_step {
          printf("tick\n");
          /* The time of P4: one grant time for old promises, and one for a split vote. */
          vacant_ticks = (calm && !any(holds) -> vacant_ticks + 1 : 0);
          assert(vacant_ticks <= 2 * GRANT_TIME);
          for (i : 0 .. 3) {
-             node[i].promise = (node[i].promise -> node[i].promise - 1 : 0);
+             node[i].promise = (renews(i) -> GRANT_TIME : (node[i].promise -> node[i].promise - 1 : 0));
              node[i].vote = (node[i].promise -> node[i].vote : NO_NODE)
          }
          i = 0 } }
