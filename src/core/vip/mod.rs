@@ -20,6 +20,7 @@ use crate::election::{self, Action, Election, SavedElection, Situation};
 use crate::event::{Claimant, LinkState, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder};
 use crate::ids::{MemberId, VipId};
+use crate::members::suspect_after;
 use crate::message::{Holder, Mac, Message, Objection, PathFailure, Resignation, VipAdvertisement};
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
@@ -53,6 +54,8 @@ pub struct VipInstance {
     pub(super) is_offered: bool,
     /// The holder has to announce the VIP; `true` also restarts a series that has just begun.
     announcement: Option<bool>,
+    /// When the holder defends the address against a silent member.
+    defends_at: Option<Time>,
     /// Actions for the driver. The core takes them after each call.
     pub(super) outputs: Vec<Output>,
     /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends
@@ -85,6 +88,7 @@ impl VipInstance {
             objection: None,
             is_offered: false,
             announcement: None,
+            defends_at: None,
             outputs: Vec::new(),
             resignation: None,
         }
@@ -173,6 +177,9 @@ impl VipInstance {
             &mut self.outputs,
         );
         self.reset_stranded_clients();
+        if self.defends_at.take_if(|at| context.now >= *at).is_some() {
+            self.announce(false);
+        }
         // After the ring, which has to include a second holder before its clients come here.
         if let Some(restart) = self.announcement.take().filter(|_| self.is_holding()) {
             self.order(VipOrder::Announce { restart });
@@ -374,6 +381,23 @@ impl VipInstance {
                 vip: self.id(),
                 by: Claimant::Address(mac),
             });
+            self.defend_against(mac, context);
+        }
+    }
+
+    /// Announces the VIP, because another machine uses its address.
+    ///
+    /// When a split ends, the ARP packet of the other holder can arrive before its advertisement.
+    /// That node isn't in the ring yet, so its clients would come here and get a reset. Therefore
+    /// a silent member first gets the time for an advertisement.
+    fn defend_against(&mut self, mac: Mac, context: &Context<'_>) {
+        let Context {
+            now, members, node, ..
+        } = *context;
+        if members.is_member_mac(self.id(), mac) && !members.is_connected_mac(self.id(), mac, now) {
+            self.defends_at
+                .get_or_insert(now + suspect_after(node.timing.interval));
+        } else {
             self.announce(false);
         }
     }
@@ -636,6 +660,7 @@ impl VipInstance {
             self.election.deadline(),
             self.candidate.deadline(now),
             self.membership.deadline,
+            self.defends_at,
         ]
         .into_iter()
         .flatten()

@@ -36,6 +36,8 @@ struct Node {
     answered_by: Option<(Mac, bool)>,
     /// For each probe so far: whether it was a broadcast.
     probes: Vec<bool>,
+    /// How often the core has ordered an announcement.
+    announcements: usize,
     has_address: bool,
 }
 
@@ -83,6 +85,7 @@ impl Node {
             probed_by: Vec::new(),
             answered_by: None,
             probes: Vec::new(),
+            announcements: 0,
             has_address: false,
         };
         node.handle(Input::Link {
@@ -101,6 +104,8 @@ impl Node {
     fn decide(&mut self) {
         self.core.decide(self.now);
         while let Some(output) = self.core.poll_output() {
+            let announces = matches!(output, Output::Order(_, VipOrder::Announce { .. }));
+            self.announcements += usize::from(announces);
             let answer = match ideal_answer(&output) {
                 Some(Input::AddressProbed {
                     vip, requested_at, ..
@@ -411,6 +416,24 @@ fn a_late_copy_of_a_guard_s_resignation_does_not_hide_a_daemon_that_works_again(
             .expect("a member")
             .is_alive(node.now)
     );
+}
+
+#[test]
+fn a_holder_defends_its_address_against_a_silent_member_only_after_the_time_for_an_advertisement() {
+    let mut node = after_last_advertisement();
+    node.run_for(Duration::from_secs(3));
+    let answered_by = |mac| Input::AddressAnswered {
+        vip: VIP,
+        mac,
+        by_ip: true,
+    };
+    node.handle(answered_by(LOWER_MAC));
+    node.run_for(INTERVAL);
+    assert_eq!((node.state(), node.announcements), (VipState::Active, 0));
+    node.run_for(INTERVAL);
+    assert_eq!(node.announcements, 1);
+    node.handle(answered_by(HIGHER_MAC));
+    assert_eq!(node.announcements, 2, "a stranger gets no such time");
 }
 
 #[test]
