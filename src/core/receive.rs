@@ -7,13 +7,14 @@ use super::Core;
 use super::advertise::may_beacon;
 use super::election;
 use super::event::{Claimant, Output};
-use super::ids::{BackendId, MemberId, ServiceId};
+use super::ids::{BackendId, MemberId, ServiceId, VipId};
 use super::members::News;
 use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
 use super::node::NodeState;
 use super::services::Service;
 use super::time::Time;
 use super::transition::VipState;
+use super::vip::VipInstance;
 
 impl Core {
     pub(super) fn receive(
@@ -42,7 +43,14 @@ impl Core {
                 self.effects.push(Output::Send { to: from, message });
                 self.receive_resignation(from, resignation, now);
             }
-            Message::Acknowledgement(id) => self.outbox.acknowledge(from, id),
+            Message::Acknowledgement(id) => {
+                let acknowledged = self.outbox.acknowledge(from, id);
+                if let Some(own) = acknowledged.filter(|own| own.successor == Some(from)) {
+                    self.in_election(own.vip, now, |election, _| {
+                        election.successor_acknowledged()
+                    });
+                }
+            }
             Message::VoteRequest(request) => {
                 self.receive_vote_request(from, incarnation, request, now)
             }
@@ -283,7 +291,10 @@ impl Core {
         let Some(request) = quorum.next_request(now, advertises) else {
             return;
         };
-        for (to, _) in self.node.members.alive_or_suspect(now) {
+        // A node that receives nothing can still have the votes of members that seem dead to it.
+        let returns_votes = !request.unused.is_empty();
+        let members = self.node.members.iter();
+        for (to, _) in members.filter(|(_, member)| returns_votes || member.is_present(now)) {
             self.effects.push(Output::Send {
                 to,
                 message: Message::VoteRequest(request.clone()),
@@ -298,22 +309,34 @@ impl Core {
         mut request: VoteRequest,
         now: Time,
     ) {
+        request
+            .vips
+            .retain(|requested| self.may_vote_for(from, requested.vip, requested.term, now));
         let Some(quorum) = &mut self.node.quorum else {
             return;
         };
-        // The member sent this request before its resignation, which arrived first.
-        request.vips.retain(|requested| {
-            !self
-                .node
-                .members
-                .has_resigned(from, requested.vip, requested.term)
-        });
         if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
             self.effects.push(Output::Send {
                 to: from,
                 message: Message::Grant(grant),
             });
         }
+    }
+
+    /// Whether a member's request for a term of a VIP is still valid, and no better node claims the
+    /// VIP (R12).
+    fn may_vote_for(&self, member: MemberId, vip: VipId, term: u32, now: Time) -> bool {
+        let members = &self.node.members;
+        // A resignation can overtake the last request.
+        let has_resigned = members.has_resigned(member, vip, term);
+        let claims = members
+            .advertised(member, vip)
+            .is_some_and(|vip| vip.claims);
+        let is_outranked = |own: &VipInstance| {
+            let situation = own.situation(&self.node.context(now));
+            situation.prefers_other_claim_to(member, own.election.claims())
+        };
+        !(has_resigned || claims && self.vip(vip).is_some_and(is_outranked))
     }
 
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {

@@ -184,8 +184,8 @@ impl Election {
             return Backup(None);
         }
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
-        let claimed_until =
-            || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
+        let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
+        let claimed_until = || situation.waits_for_claims_until(goes_first);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);
             return Backup(None);
@@ -238,7 +238,7 @@ impl Election {
             .min(attempt.claimed_at + situation.claim_time());
         let has_grants = until >= now + half.min(situation.timing.hold());
         if vacancy.needs_only_last_probes()
-            && (!has_grants || situation.claimed_until(|_| true).is_some())
+            && (!has_grants || situation.waits_for_claims_until(|_| true).is_some())
         {
             vacancy.repeat_last_probes();
             return Claiming(
@@ -299,7 +299,7 @@ impl Election {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
             self.release(None, cause, situation.now);
-        } else if let Some(winner) = situation.winner_of_conflict(since) {
+        } else if let Some(winner) = situation.winner_of_conflict(since, self.term) {
             self.release(Some(winner), Cause::Conflict, situation.now);
         } else {
             self.wake_at(ends_at);
@@ -426,6 +426,13 @@ impl Election {
             self.state = Backup(Some(Vacancy::after_resignation(
                 member, successor, situation,
             )));
+        }
+    }
+
+    /// The successor has received this node's resignation.
+    pub(crate) fn successor_acknowledged(&mut self) {
+        if let Backup(Some(vacancy)) = &mut self.state {
+            vacancy.is_unacknowledged = false;
         }
     }
 

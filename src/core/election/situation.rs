@@ -26,6 +26,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) vips: usize,
     pub(crate) started_at: Time,
     pub(crate) fence_closes_at: Time,
+    /// When this node last released the VIP for lack of votes.
+    pub(crate) lost_majority_at: Time,
 }
 
 /// This node as a candidate.
@@ -68,6 +70,28 @@ impl Situation<'_> {
         ends.max().filter(|until| self.now < *until)
     }
 
+    /// Until when this node waits for the claims of the members with such ranks (R6).
+    ///
+    /// The votes of a majority outweigh all claims. The sender of a claim may never receive this
+    /// node, and would then never withdraw.
+    pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
+        self.claimed_until(counts)
+            .filter(|_| self.granted_until() <= Some(self.now))
+    }
+
+    /// Whether this node gives a claiming member no vote, because a node of higher rank claims the
+    /// VIP, too (R12). `claims`: this node has a claim itself.
+    ///
+    /// Two candidates that don't receive each other can each have half of the votes. The votes for
+    /// the lower rank then expire, and go to the higher one.
+    pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
+        let mut all = self.members.advertising(self.vip);
+        all.find(|(id, ..)| *id == member).is_some_and(|other| {
+            let is_better = |rank| rank > Rank::of(&other);
+            claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
+        })
+    }
+
     pub(super) fn claim_time(&self) -> Duration {
         timing::claim_time(self.vips)
     }
@@ -75,9 +99,11 @@ impl Situation<'_> {
     /// Whether this node wants the VIP, and could get the votes for it (R15).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
+        // A holder that receives nothing can lose its majority before the members count as dead.
+        let since = self.lost_majority_at;
         let has_majority = |quorum: &Quorum| {
             let own = quorum.voters();
-            let receivers = self.members.receivers_of(self.me, lately, self.now);
+            let receivers = self.members.receivers_of(self.me, lately, since, self.now);
             let others = receivers.map(|(id, member)| (id, member.voters()));
             own.would_elect(others.chain([(self.me, own)]))
         };
@@ -127,28 +153,42 @@ impl Situation<'_> {
         }
     }
 
-    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`.
+    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`, and
+    /// has this `term`.
     ///
     /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
     /// are never alive together.
-    pub(super) fn winner_of_conflict(&self, since: Time) -> Option<MemberId> {
+    pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
         let others = others.filter(|(_, member, _)| {
             member.advertised_at() >= since && member.is_present(self.now)
         });
         others
-            .filter(|other| self.yields_to(other, since))
+            .filter(|other| self.yields_to(other, since, term))
             .max_by_key(Rank::of)
             .map(|(id, ..)| id)
     }
 
-    fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time) -> bool {
+    fn yields_to(
+        &self,
+        other @ (_, member, vip): &Advertising<'_>,
+        since: Time,
+        term: u32,
+    ) -> bool {
+        // With a majority, a second holder is one whose clock has stood still (A3). Its votes have
+        // gone to the newer hold, and the age of its own hold is too low.
+        if self.quorum.is_some() && vip.term != term {
+            return vip.term > term;
+        }
         let own_age = self.now.since(since);
         let other_age = vip.held_for + self.now.since(member.advertised_at());
+        let is_tie = self.own.rank.ties_with(Rank::of(other));
         if self.own.rank > Rank::of(other) {
-            !self.own.preempts && other_age > own_age + SENIORITY / 2
+            let preempts = self.own.preempts && !is_tie;
+            !preempts && other_age > own_age + SENIORITY / 2
         } else {
-            vip.preempts() || own_age <= other_age + SENIORITY
+            let is_preempted = vip.preempts() && !is_tie;
+            is_preempted || own_age <= other_age + SENIORITY
         }
     }
 }

@@ -538,17 +538,19 @@ impl Members {
     }
 
     /// The members that are alive or suspect, and had received `me` within `time` when they last
-    /// advertised.
+    /// advertised. Advertisements from before `since` don't count.
     pub(super) fn receivers_of(
         &self,
         me: MemberId,
         time: Duration,
+        since: Time,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.alive_or_suspect(now).filter(move |(_, member)| {
-            member
-                .last_receipt_from(me)
-                .is_some_and(|at| member.advertised_at.since(at) < time)
+            member.advertised_at >= since
+                && member
+                    .last_receipt_from(me)
+                    .is_some_and(|at| member.advertised_at.since(at) < time)
         })
     }
 
@@ -750,6 +752,6 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
 }
 
 /// The silence after which a member with this advertisement interval is suspect.
-fn suspect_after(interval: Duration) -> Duration {
+pub(crate) fn suspect_after(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }
