@@ -571,6 +571,7 @@ impl Candidate {
         [
             self.hold_down_at(now).map(|(until, _)| until),
             path_due_at,
+            self.damping.deadline(now),
             self.comparison.deadline(COMPARISON_DELAY),
             self.reach.deadline(),
         ]

@@ -73,6 +73,14 @@ impl Damping {
         self.members.retain(|id, _| keep(*id));
     }
 
+    /// When the next delay ends.
+    pub(super) fn deadline(&self, now: Time) -> Option<Time> {
+        let members = self.members.keys();
+        members
+            .filter_map(|member| self.delayed_until(*member, now))
+            .min()
+    }
+
     /// Until when a failback to `member` is delayed, if it is.
     pub fn delayed_until(&self, member: MemberId, now: Time) -> Option<Time> {
         let Failbacks {
