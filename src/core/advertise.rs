@@ -62,7 +62,7 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
     let is_granted = |vip: &VipInstance| {
         node.quorum
             .as_ref()
-            .is_none_or(|quorum| quorum.granted_until(vip.id()) >= fence_closes_at)
+            .is_none_or(|quorum| quorum.granted_until(vip.addresses()) >= fence_closes_at)
     };
     held.peek().is_some() && held.all(is_granted)
 }

@@ -8,9 +8,9 @@
 //! * a change of what all VIPs share, for example the health of a backend, or the state of a member
 //! * its own deadline, or the end of its rest, which lasts for a second at most
 //!
-//! Skipping can't break a promise of `PROTOCOL.md`: for the election of that VIP it is the same as
-//! a pause. The simulator also checks that a round has the same outputs as one that decides all
-//! VIPs.
+//! A skipped VIP is still advertised, and its hold is renewed within its grants. So P1 and P2 of
+//! `PROTOCOL.md` don't depend on the wake-ups, but the end of a conflict and a hand-over do. The
+//! simulator checks that a round has the same outputs as one that decides all VIPs.
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::connections::Transfers;
-use super::guard::VipOrder;
+use super::guard::{VipOrder, VipReport};
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
 use super::overrides::{Override, OverrideTarget};
@@ -148,6 +148,8 @@ pub enum Input {
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
     /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
+    /// The guard's report about the addresses that a reload has added to a VIP.
+    Addition { vip: VipId, report: VipReport },
     /// While a VIP is offered, this node releases it when another machine announces the address,
     /// instead of defending it.
     Offer { vip: VipId, is_offered: bool },
@@ -178,6 +180,7 @@ impl Input {
                 | Self::HoldLost { .. }
                 | Self::AddressProbed { .. }
                 | Self::AddressAnswered { .. }
+                | Self::Addition { .. }
                 | Self::ConnectionsCounted { .. }
                 | Self::Received { .. }
                 | Self::HealthChecked { .. }

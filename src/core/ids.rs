@@ -19,6 +19,15 @@ pub struct MemberId(pub u64);
 )]
 pub struct VipId(pub u64);
 
+impl VipId {
+    /// The id under which the guard has the addresses that a reload has added to this VIP. Of such
+    /// an id, it is that of the VIP.
+    #[must_use]
+    pub const fn counterpart(self) -> Self {
+        Self(!self.0)
+    }
+}
+
 /// A proxied service.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,

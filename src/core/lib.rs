@@ -14,7 +14,7 @@
 //!   VIPs.
 //! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the
 //!   core renews it.
-//! * **Term**: the number of a hold. Unlike Raft's term, it doesn't order holders.
+//! * **Term**: the number of a hold.
 //! * **Claim**: a node's announcement that it is about to order a hold.
 //! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
 //! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
@@ -78,7 +78,7 @@ pub use self::ids::{BackendId, CheckId, MemberId, PortId, ServiceId, VipId};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::message::{
     Abilities, Advertisement, Findings, Grant, Holder, Incarnation, LastSeen, Mac, Message,
-    Objection, PathFailure, RequestedVip, Resignation, VipAdvertisement, VoteRequest,
+    Objection, PathFailure, RequestedAddress, Resignation, VipAdvertisement, VoteRequest,
 };
 pub use self::overrides::{
     AdminState, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, OverridesFull,
@@ -101,10 +101,9 @@ pub use self::vip::VipInstance;
 
 use self::advertise::Advertiser;
 use self::agenda::Agenda;
-use self::election::quorum::Intent;
 use self::election::{Election, Outbox};
 use self::event::Effects;
-use self::guard::VipOrder;
+use self::guard::{GuardVip, Inherited, VipOrder};
 use self::node::{Context, NodeState};
 use self::policy::{group, placement};
 use self::timing::Timing;
@@ -124,6 +123,8 @@ pub struct Core {
     awaiting_reply: BTreeSet<MemberId>,
     /// Something was recorded since the last decision.
     has_news: bool,
+    /// The addresses of a VIP have changed since the supervisor last looked.
+    needs_new_guard: bool,
     decided_at: Time,
     agenda: Agenda,
     effects: Effects,
@@ -143,6 +144,7 @@ impl Core {
             outbox: Outbox::default(),
             awaiting_reply: BTreeSet::new(),
             has_news: false,
+            needs_new_guard: false,
             decided_at: now,
             agenda,
             effects: Effects::default(),
@@ -162,7 +164,7 @@ impl Core {
         for settings in self.node.reload(settings, now) {
             self.vips.push(match before.remove(&settings.id) {
                 Some(mut vip) => {
-                    vip.candidate.reload(settings);
+                    self.needs_new_guard |= vip.reload(settings, now);
                     vip
                 }
                 None => VipInstance::new(settings),
@@ -172,13 +174,27 @@ impl Core {
         self.agenda.reset(self.vips.len(), now);
         for removed in before.into_keys() {
             self.node.members.forget_resignations(removed);
+            self.needs_new_guard = true;
         }
+        self.retire_votes();
         // There may be overrides for names that are new in this configuration.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
         self.effects.publish_change();
         self.effects.push(Output::PoolsChanged);
         self.has_news = true;
+    }
+
+    /// Keeps the votes for the addresses that have left their VIPs, until a new guard has removed
+    /// them (R23).
+    fn retire_votes(&mut self) {
+        let of_vips = self.vips.iter().flat_map(|vip| {
+            let addresses = vip.settings().addresses.iter();
+            addresses.map(|address| (*address, vip.id()))
+        });
+        if let Some(quorum) = &mut self.node.quorum {
+            quorum.retire_other_addresses(&of_vips.collect());
+        }
     }
 
     /// Records an input, and decides. For a caller that has nothing else to read.
@@ -224,6 +240,11 @@ impl Core {
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| {
                     vip.address_answered(mac, by_ip, context)
+                });
+            }
+            Input::Addition { vip, report } => {
+                self.with_vip(vip, now, |vip, context| {
+                    vip.record_addition(report, context);
                 });
             }
             Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
@@ -508,13 +529,8 @@ impl Core {
                     context,
                 );
             });
-            let vip = &self.vips[*index];
             if let Some(quorum) = &mut self.node.quorum {
-                let intent = vip.election.intent();
-                let term = vip
-                    .term()
-                    .saturating_add((intent == Intent::Acquire).into());
-                quorum.set_intent(vip.id(), intent, term, now);
+                self.vips[*index].update_votes(quorum, now);
             }
         }
         let context = self.node.context(now);
@@ -602,7 +618,9 @@ impl Core {
         let vip = &mut self.vips[index];
         let summary = vip.advertised_summary();
         let was_holding = vip.is_holding();
+        let had_addition = vip.addition.is_some();
         step(vip, &self.node.context(now));
+        self.needs_new_guard |= had_addition && vip.addition.is_none();
         if vip.advertised_summary() != summary {
             self.effects.publish_change();
             self.agenda.wake(index, now);
@@ -796,6 +814,33 @@ impl Core {
     /// The VIPs, in the file's order.
     pub fn vips(&self) -> &[VipInstance] {
         &self.vips
+    }
+
+    /// The VIPs for a new guard. The addresses that a reload has added to a configured VIP become
+    /// a VIP of their own, at the end of the list.
+    pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
+        let mut additions = Vec::new();
+        for vip in &mut vips {
+            let added = self
+                .vip(vip.id)
+                .map_or(&[][..], VipInstance::added_addresses);
+            if added.is_empty() {
+                continue;
+            }
+            vip.addresses.retain(|address| !added.contains(address));
+            let subnets = vip
+                .subnets
+                .extract_if(.., |(address, _)| added.contains(address));
+            additions.push(GuardVip {
+                id: vip.id.counterpart(),
+                addresses: added.to_vec(),
+                subnets: subnets.collect(),
+                inherited: Inherited::default(),
+                ..vip.clone()
+            });
+        }
+        vips.append(&mut additions);
+        vips
     }
 
     /// A VIP.

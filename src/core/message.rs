@@ -42,9 +42,9 @@ pub enum Message {
     Resignation(Resignation),
     /// The resignation with this id has arrived.
     Acknowledgement(u32),
-    /// Asks for the recipient's vote for some VIPs.
+    /// Asks for the recipient's vote for some addresses.
     VoteRequest(VoteRequest),
-    /// Answers a vote request: the VIPs that the sender grants.
+    /// Answers a vote request: the addresses that the sender grants.
     Grant(Grant),
 }
 
@@ -265,16 +265,18 @@ pub struct VoteRequest {
     pub valid_for: Duration,
     /// The voters in the sender's configuration.
     pub voters: Voters,
-    /// The VIPs that the sender holds or is about to acquire.
-    pub vips: Vec<RequestedVip>,
-    /// VIPs that the sender was granted, has not used, and no longer needs.
-    pub unused: Vec<VipId>,
+    /// The addresses that the sender holds or is about to acquire.
+    pub addresses: Vec<RequestedAddress>,
+    /// Addresses that the sender may have votes for, and that its kernel doesn't have.
+    pub unused: Vec<IpAddr>,
 }
 
-/// A VIP in a [`VoteRequest`].
+/// An address in a [`VoteRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestedVip {
-    /// The VIP.
+pub struct RequestedAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// The VIP that has the address on the sender. Its resignation ends the promise.
     pub vip: VipId,
     /// The term of the hold.
     pub term: u32,
@@ -290,6 +292,6 @@ pub struct Grant {
     /// The sender's present and recent lists of voters, except that of the request (R20 of
     /// `PROTOCOL.md`). Usually there are none.
     pub other_lists: Vec<Voters>,
-    /// The granted VIPs.
-    pub vips: Vec<VipId>,
+    /// The granted addresses.
+    pub addresses: Vec<IpAddr>,
 }

@@ -78,7 +78,6 @@ impl NodeState {
         let timing = settings.timing();
         let services = Services::new(&settings);
         let vips = std::mem::take(&mut settings.vips);
-        let vip_ids = vips.iter().map(|vip| vip.id);
         let node = Self {
             timing,
             vip_count: vips.len(),
@@ -87,7 +86,7 @@ impl NodeState {
             quorum: settings
                 .voters
                 .clone()
-                .map(|voters| Quorum::new(settings.me, voters, vip_ids, timing, now)),
+                .map(|voters| Quorum::new(settings.me, voters, timing, now)),
             can_vote: false,
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
@@ -113,7 +112,7 @@ impl NodeState {
             self.fence_closes_at = now + timing.fence();
         }
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
-            quorum.reload(voters, settings.vips.iter().map(|vip| vip.id), timing, now);
+            quorum.reload(voters, timing, now);
         }
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
@@ -182,7 +181,8 @@ impl NodeState {
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input: a member
-    /// has been silent for long enough, the fence closes, or this node begins to vote.
+    /// has been silent for long enough, the fence closes, or this node begins to vote or may
+    /// rebalance again.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
         let timeouts = self
             .members
@@ -191,8 +191,15 @@ impl NodeState {
         timeouts
             .chain([self.fence_closes_at])
             .chain(self.votes_from())
+            .chain(self.rebalances_from())
             .filter(|at| time < *at)
             .min()
+    }
+
+    /// When this node may give the next spread VIP away. The members' advertisements first have to
+    /// show the last one that it has released.
+    pub(crate) fn rebalances_from(&self) -> Option<Time> {
+        Some(self.released_at? + self.timing.interval * 2)
     }
 
     /// Records that the guard has removed the addresses of a VIP.

@@ -47,7 +47,7 @@ impl Core {
                 let acknowledged = self.outbox.acknowledge(from, id);
                 if let Some(own) = acknowledged.filter(|own| own.successor == Some(from)) {
                     self.in_election(own.vip, now, |election, _| {
-                        election.successor_acknowledged()
+                        election.successor_acknowledged();
                     });
                 }
             }
@@ -251,11 +251,12 @@ impl Core {
             successor,
             ..
         } = resignation;
-        if self.vip(id).is_none() {
-            return;
-        }
+        // This node also votes for the addresses of VIPs that it doesn't have.
         if let Some(quorum) = &mut self.node.quorum {
             quorum.record_resignation(from, id, term);
+        }
+        if self.vip(id).is_none() {
+            return;
         }
         // The member resends it until it receives the acknowledgement.
         let is_new = !self.node.members.has_resigned(from, id, term);
@@ -310,7 +311,7 @@ impl Core {
         now: Time,
     ) {
         request
-            .vips
+            .addresses
             .retain(|requested| self.may_vote_for(from, requested.vip, requested.term, now));
         let Some(quorum) = &mut self.node.quorum else {
             return;

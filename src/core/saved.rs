@@ -40,9 +40,9 @@ impl Core {
     /// Whether [`save`](Self::save) loses nothing important: no VIP is on its way to or from this
     /// node.
     pub fn can_save(&self, now: Time) -> bool {
-        self.vips.iter().all(|vip| {
-            vip.election.is_at_rest() && vip.hold_until().is_none_or(|until| now < until)
-        })
+        self.vips
+            .iter()
+            .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(|until| now < until))
     }
 
     /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has
@@ -106,9 +106,10 @@ impl Core {
         // The guard of a node that has become a witness removes all addresses.
         for vip in self.vips.iter_mut().filter(|_| !node.settings.witness) {
             if let Some(saved) = state.vips.remove(&vip.id()) {
-                vip.restore(saved);
+                vip.restore(saved, now);
             }
         }
+        self.retire_votes();
         self.apply_overrides_at = Some(Time::ZERO);
         self.effects.push(Output::PoolsChanged);
         // The status of the new daemon needs the eligibility for each VIP before the first round.

@@ -151,6 +151,10 @@ impl Supervisor {
     }
 
     fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
+        if let Some(own) = core.vip(vip.counterpart()) {
+            let vip = own.id();
+            return Some(Input::Addition { vip, report });
+        }
         let current_term = core.vip(vip)?.term();
         let input = match report {
             // The answer to an order of an earlier term. The answer to the latest order follows.
@@ -247,6 +251,11 @@ impl Supervisor {
 
     /// What has to be done now. All reports that had arrived at `read_at` are handled.
     pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
+        self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
+        if let Some(quorum) = core.node.quorum.as_mut().filter(|_| self.is_at_rest()) {
+            // The present guard has removed all addresses that it doesn't hold.
+            quorum.return_retired_votes();
+        }
         if core.node.guard_runs && !matches!(self.state, State::Running) {
             core.record(Input::GuardRuns(false), now);
         }

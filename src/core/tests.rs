@@ -59,7 +59,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         vips: vec![VipSettings {
             id: VIP,
             name: "vi_1".into(),
-            addresses: Vec::new(),
+            addresses: vec![address(100).ip()],
             base_priority: priority,
             advertisement_interval: Duration::from_millis(100),
             preempt_policy: PreemptPolicy::default(),
@@ -224,6 +224,24 @@ fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
     assert_eq!(node.priority(), 92);
     node.run_for(Duration::from_secs(1));
     assert!(node.has_kept_vip());
+}
+
+#[test]
+fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes() {
+    let mut settings = settings(101, &["web1"], &[]);
+    let mut node = Node::holding(settings.clone());
+    settings.vips[0].addresses = vec![address(101).ip()];
+    node.reload(settings);
+    node.run_for(Duration::from_secs(1));
+    let mut steps: Vec<&str> = (node.outputs.iter())
+        .filter_map(|output| match output {
+            Output::Transition(transition) => Some(transition.cause.as_str()),
+            Output::Order(_, VipOrder::Probe(..)) => Some("probe"),
+            _ => None,
+        })
+        .collect();
+    steps.dedup();
+    assert_eq!(steps, ["addresses_replaced", "probe", "vacant"]);
 }
 
 #[test]
@@ -521,7 +539,7 @@ fn the_saved_state_of_version_0_3_0_is_read_without_loss() {
 #[test]
 fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
     let json = r#"{"later":1,"vips":{"1":{"later":{},"election":{},"candidate":{"reach":{"loss":{}}}}},"readiness":{},
-        "votes":{"vips":[[1,{"promise":{},"received":{"2":{}}}]]},
+        "votes":{"addresses":{"192.0.2.1":{"promise":{},"request":{},"received":{"2":{}}}}},
         "services":{"list":[{"backends":[{"settings":{},"endpoints":[{"health":{},"advice":{}}]}]}]}}"#;
     let mut core = Core::new(saved_settings(), Time::ZERO);
     core.restore(

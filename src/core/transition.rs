@@ -130,6 +130,8 @@ pub enum Cause {
     Group,
     /// Other nodes can't reach the services through the VIP.
     PathFailed,
+    /// A reload has replaced all addresses of the VIP.
+    AddressesReplaced,
 }
 
 impl Cause {

@@ -126,7 +126,7 @@ impl GuardSupervisor {
             ..vip.clone()
         });
         let config = GuardConfig {
-            vips: vips.collect(),
+            vips: core.guard_vips(vips.collect()),
             routes: self.routes.clone(),
             former_routes: self
                 .former_routes

@@ -42,7 +42,8 @@ use self::sockets::{BeaconSockets, UnicastSocket};
 pub const PORT: u16 = 7780;
 
 /// An advertisement has all VIPs.
-const _: () = assert!(config::MAX_VIPS <= message::MAX_ITEMS);
+// Right after a reload, a vote request has the addresses of both files.
+const _: () = assert!(2 * config::MAX_VIP_ADDRESSES <= message::MAX_ITEMS);
 /// This node sends to no more addresses than this.
 const MAX_ADDRESSES: usize = 128;
 /// A member that another one received less than this ago is probably running.

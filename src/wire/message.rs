@@ -18,14 +18,14 @@ use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId,
-    Message, Objection, PathFailure, PortId, Reason, RequestedVip, Resignation, Verdict,
+    Message, Objection, PathFailure, PortId, Reason, RequestedAddress, Resignation, Verdict,
     VipAdvertisement, VipId, VipState, VoteRequest, Voters,
 };
 
 const VERSION: u8 = 5;
 
-/// The longest list. VIPs and members beyond it are not sent.
-pub const MAX_ITEMS: usize = 512;
+/// The longest list. Items beyond it are not sent.
+pub const MAX_ITEMS: usize = 2048;
 /// The longest text in bytes. A longer one is sent without its end.
 const MAX_TEXT: usize = 63;
 /// The shortest and the longest advertisement interval that a node accepts from another.
@@ -70,12 +70,13 @@ pub fn encode(message: &Message) -> Vec<u8> {
             out.extend(request.requested_at.to_be_bytes());
             put_duration(&mut out, request.valid_for);
             put_voters(&mut out, &request.voters);
-            put_list(&mut out, &request.vips, |out, requested| {
+            put_list(&mut out, &request.addresses, |out, requested| {
+                put_address(out, requested.address);
                 out.extend(requested.vip.0.to_be_bytes());
                 out.extend(requested.term.to_be_bytes());
             });
-            put_list(&mut out, &request.unused, |out, vip| {
-                out.extend(vip.0.to_be_bytes())
+            put_list(&mut out, &request.unused, |out, address| {
+                put_address(out, *address)
             });
         }
         Message::Grant(grant) => {
@@ -83,8 +84,8 @@ pub fn encode(message: &Message) -> Vec<u8> {
             out.extend(grant.requested_at.to_be_bytes());
             put_duration(&mut out, grant.valid_for);
             put_list(&mut out, &grant.other_lists, put_voters);
-            put_list(&mut out, &grant.vips, |out, vip| {
-                out.extend(vip.0.to_be_bytes())
+            put_list(&mut out, &grant.addresses, |out, address| {
+                put_address(out, *address)
             });
         }
     }
@@ -119,19 +120,20 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
             voters: take_voters(&mut input)?,
-            vips: input.list(|input| {
-                Ok(RequestedVip {
+            addresses: input.list(|input| {
+                Ok(RequestedAddress {
+                    address: input.address()?,
                     vip: VipId(input.u64()?),
                     term: input.u32()?,
                 })
             })?,
-            unused: input.list(|input| Ok(VipId(input.u64()?)))?,
+            unused: input.list(Input::address)?,
         }),
         GRANT => Message::Grant(Grant {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
             other_lists: input.list(take_voters)?,
-            vips: input.list(|input| Ok(VipId(input.u64()?)))?,
+            addresses: input.list(Input::address)?,
         }),
         _other => return Err(Reject::Malformed),
     })
@@ -623,11 +625,12 @@ mod tests {
             requested_at: 1 << 40,
             valid_for: Duration::from_millis(500),
             voters: voters(),
-            vips: vec![RequestedVip {
+            addresses: vec![RequestedAddress {
+                address: [192, 0, 2, 2].into(),
                 vip: VipId(2),
                 term: 3,
             }],
-            unused: vec![VipId(4)],
+            unused: vec![[192, 0, 2, 4].into()],
         })
     }
 
@@ -678,7 +681,10 @@ mod tests {
                 requested_at: u64::MAX,
                 valid_for: Duration::from_millis(500),
                 other_lists: vec![voters()],
-                vips: vec![VipId(2), VipId(3)],
+                addresses: vec![
+                    [192, 0, 2, 2].into(),
+                    [0x2001, 0xdb8, 0, 0, 0, 0, 0, 3].into(),
+                ],
             }),
         ]
     }

@@ -45,6 +45,8 @@ pub(crate) struct Election {
     term: u32,
     /// The node that was last seen to hold the VIP, also this one.
     last_holder: Option<MemberId>,
+    /// The successor that has not acknowledged this node's resignation, and the time of that.
+    unacknowledged: Option<(MemberId, Time)>,
     /// When [`update`](Self::update) is due even if nothing happens.
     deadline: Option<Time>,
     actions: Vec<Action>,
@@ -181,6 +183,7 @@ impl Election {
     ) -> State {
         // R5. This needs no deadline: the core decides again when a member falls silent.
         if situation.holder().is_some() {
+            self.unacknowledged = None;
             return Backup(None);
         }
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
@@ -202,7 +205,12 @@ impl Election {
         let begins_at = if attempt.is_some() {
             free_at
         } else {
-            vacancy.slot_begins_at(free_at, situation)
+            let left_until = self
+                .unacknowledged
+                .and_then(|(id, at)| situation.left_to_successor_until(id, at));
+            vacancy
+                .slot_begins_at(free_at, situation)
+                .max(left_until.unwrap_or_default())
         };
         if situation.now < begins_at {
             self.wake_at(begins_at);
@@ -320,6 +328,16 @@ impl Election {
         self.wake_at(now + GUARD_ANSWER);
     }
 
+    /// Begins anew, because a reload has replaced all addresses (R22).
+    pub(crate) fn replace_addresses(&mut self, now: Time) {
+        match self.state {
+            Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
+            Acquiring { .. } => self.give_up(now),
+            Backup(_) | Claiming(..) => self.state = Backup(None),
+            Initialize | Releasing { .. } => {}
+        }
+    }
+
     fn wake_at(&mut self, at: Time) {
         self.deadline = Some(self.deadline.map_or(at, |known| known.min(at)));
     }
@@ -404,6 +422,7 @@ impl Election {
 
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, situation: &Situation<'_>) {
         self.actions.push(Action::Resign(successor));
+        self.unacknowledged = successor.map(|id| (id, situation.now));
         self.state = match situation.own.obstacle {
             Some(_) => Initialize,
             // Without a successor, a machine outside the cluster may have taken the address. So all
@@ -431,9 +450,7 @@ impl Election {
 
     /// The successor has received this node's resignation.
     pub(crate) fn successor_acknowledged(&mut self) {
-        if let Backup(Some(vacancy)) = &mut self.state {
-            vacancy.is_unacknowledged = false;
-        }
+        self.unacknowledged = None;
     }
 
     /// An operator moves the VIP here from a machine outside the cluster, which removes the address

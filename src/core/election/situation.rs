@@ -1,22 +1,27 @@
 //! Everything outside an election's own state that its rules depend on.
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum::Quorum;
 use super::rank::{Rank, holder};
 use crate::ids::{MemberId, VipId};
-use crate::members::{Advertising, Members};
+use crate::members::{Advertising, Members, suspect_after};
 use crate::message::Mac;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
 use crate::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
-use crate::transition::Cause;
+use crate::transition::{Cause, VipState};
 
 /// The cluster at one moment, as the election of one VIP sees it.
+#[derive(Clone)]
 pub(crate) struct Situation<'a> {
     /// In a decision, all messages that had arrived by this time are read (R1).
     pub(crate) now: Time,
     pub(crate) vip: VipId,
+    /// The addresses that a hold covers.
+    pub(crate) addresses: Arc<[IpAddr]>,
     pub(crate) me: MemberId,
     pub(crate) own: Own,
     pub(crate) members: &'a Members,
@@ -110,6 +115,23 @@ impl Situation<'_> {
         self.own.wants_vip && self.quorum.is_none_or(has_majority)
     }
 
+    /// Until when this node leaves the VIP to a living successor that has not acknowledged its
+    /// resignation (R2).
+    ///
+    /// A holder whose packets are lost hands the VIP over, and its resignation is lost, too. The
+    /// successor then has to notice the silence. An old holder that took the VIP back before that
+    /// would advertise it again, and keep it for ever.
+    pub(super) fn left_to_successor_until(&self, id: MemberId, resigned_at: Time) -> Option<Time> {
+        let successor = self.members.get(id)?;
+        let silent_at = resigned_at + suspect_after(self.timing.interval);
+        let noticed_at = match self.own.probe_method {
+            ProbeMethod::Arp => silent_at,
+            ProbeMethod::Timeout => silent_at + self.timing.stale_time() * 16 / 15,
+        };
+        let is_eligible = successor.advertised(self.vip)?.state != VipState::Initialize;
+        is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
+    }
+
     /// Whether a node of higher rank waits for the address to stop answering (R4).
     pub(super) fn is_better_node_probing(&self) -> bool {
         let mut others = self.members.candidates(self.vip, self.now);
@@ -132,7 +154,8 @@ impl Situation<'_> {
 
     /// Until when a majority grants the VIP to this node. `None` if it needs no grants.
     pub(crate) fn granted_until(&self) -> Option<Time> {
-        self.quorum.map(|quorum| quorum.granted_until(self.vip))
+        self.quorum
+            .map(|quorum| quorum.granted_until(&self.addresses))
     }
 
     /// The end of a hold that is ordered or renewed now (R8, R13).
@@ -153,8 +176,8 @@ impl Situation<'_> {
         }
     }
 
-    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`, and
-    /// has this `term`.
+    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`,
+    /// and has this `term`.
     ///
     /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
     /// are never alive together.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::situation::Situation;
 use crate::guard::ProbeTarget;
 use crate::ids::MemberId;
-use crate::members::suspect_after;
 use crate::message::{ADDRESS_OWNER, Mac};
 use crate::settings::ProbeMethod;
 use crate::time::Time;
@@ -34,8 +33,6 @@ pub(super) struct Vacancy {
     pub(super) cause: Cause,
     last_holder: Option<MemberId>,
     successor: Option<MemberId>,
-    /// This node has resigned, and its successor may not have received that.
-    pub(super) is_unacknowledged: bool,
     began_at: Time,
     /// How long the last holder had been silent by then.
     silent_for: Duration,
@@ -61,7 +58,6 @@ impl Vacancy {
             cause: silent.map_or(Cause::Vacant, |_| Cause::HolderSilent),
             last_holder: silent.map(|(id, ..)| id),
             successor: None,
-            is_unacknowledged: false,
             began_at: situation.now,
             silent_for: silent.map_or(Duration::ZERO, |(_, member, _)| {
                 situation.now.since(member.last_seen_at())
@@ -83,7 +79,6 @@ impl Vacancy {
             cause: Cause::Resignation,
             last_holder: Some(member),
             successor,
-            is_unacknowledged: member == situation.me,
             ..Self::after_silence(None, situation)
         };
         if vacancy.place(situation) == 0 {
@@ -171,33 +166,19 @@ impl Vacancy {
     /// When this node claims (R2). Each slot has twice as many candidates as the one before, so
     /// many dead ones cost few slots. Within a slot they begin in their order.
     pub(super) fn slot_begins_at(&self, free_at: Time, situation: &Situation<'_>) -> Time {
-        let mut first_slot_at = self.slots_from.max(free_at);
-        if self.awaits_successor(situation) {
-            let noticed_at = self.noticed_by_successor_at(situation).unwrap_or_default();
-            first_slot_at = first_slot_at.max(noticed_at) + situation.claim_time() / 2;
-        }
+        let for_successor = if self.awaits_successor(situation) {
+            situation.claim_time() / 2
+        } else {
+            Duration::ZERO
+        };
         let number = self.place(situation) + 1;
         let slot = timing::slot(situation.vips);
         let slots_before = number.ilog2();
         let in_slot = 1 << number.ilog2();
-        first_slot_at + slot * slots_before + slot * (number - in_slot) / in_slot
-    }
-
-    /// When a living successor claims at the latest, if this node's resignation doesn't reach it
-    /// (R2).
-    ///
-    /// A holder whose packets are lost hands the VIP over, and its resignation is lost, too. The
-    /// successor then has to notice the silence. An old holder that took the VIP back before that
-    /// would advertise it again, and keep it for ever.
-    fn noticed_by_successor_at(&self, situation: &Situation<'_>) -> Option<Time> {
-        let id = self.successor.filter(|_| self.is_unacknowledged)?;
-        let successor = situation.members.get(id)?;
-        let silent_at = self.began_at + suspect_after(situation.timing.interval);
-        let noticed_at = match situation.own.probe_method {
-            ProbeMethod::Arp => silent_at,
-            ProbeMethod::Timeout => silent_at + situation.timing.stale_time() * 16 / 15,
-        };
-        Some(noticed_at.min(successor.suspect_at()))
+        self.slots_from.max(free_at)
+            + for_successor
+            + slot * slots_before
+            + slot * (number - in_slot) / in_slot
     }
 
     pub(super) fn needs_only_last_probes(&self) -> bool {

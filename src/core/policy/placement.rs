@@ -60,11 +60,7 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
         .filter(|(_, election)| election.public_state() == VipState::Active)
         .count()
         > held.len();
-    // A member's advertisements have to show the last VIP that it received before it can receive
-    // another one.
-    let released_lately = node
-        .released_at
-        .is_some_and(|at| now.since(at) < node.timing.interval * 2);
+    let released_lately = node.rebalances_from().is_some_and(|at| now < at);
     if held.len() < 2 || is_releasing || released_lately {
         return None;
     }

@@ -5,20 +5,25 @@
 //!   policy ── eligibility, rank, hand-over ──> election ── release ──> draining ──> ring
 //! ```
 
+mod addition;
 mod draining;
 mod ring;
 #[cfg(test)]
 mod tests;
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::addition::Addition;
 use self::draining::{Draining, are_programs_over};
 use self::ring::{Membership, Role};
+use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Action, Election, SavedElection, Situation};
 use crate::event::{Claimant, LinkState, Output};
-use crate::guard::{Reset, Ring, Shares, VipOrder};
+use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
 use crate::ids::{MemberId, VipId};
 use crate::members::suspect_after;
 use crate::message::{Holder, Mac, Message, Objection, PathFailure, Resignation, VipAdvertisement};
@@ -30,8 +35,8 @@ use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::transition::{Cause, VipState};
 
-/// Each VIP is decided at least this often. Two moves have no deadline, and can be this late: that
-/// of a spread VIP, and that after failed path checks if no successor was ready at first.
+/// Each VIP is decided at least this often. One move has no deadline, and can be this late: that
+/// after failed path checks, if no successor was ready at first.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One VIP on this node.
@@ -39,6 +44,9 @@ const LONGEST_REST: Duration = Duration::from_secs(1);
 pub struct VipInstance {
     pub(super) candidate: Candidate,
     pub(super) election: Election,
+    /// The addresses that the election is about: those of the settings, without the addition.
+    addresses: Arc<[IpAddr]>,
+    pub(super) addition: Option<Addition>,
     pub(super) membership: Membership,
     /// Clients may be connected through this node, although it doesn't hold the VIP.
     draining: Option<Draining>,
@@ -68,6 +76,7 @@ pub struct VipInstance {
 #[serde(default)]
 pub(super) struct SavedVip {
     election: SavedElection,
+    addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
     membership: Membership,
     draining_since: Option<Time>,
@@ -78,6 +87,8 @@ pub(super) struct SavedVip {
 impl VipInstance {
     pub(super) fn new(settings: VipSettings) -> Self {
         Self {
+            addresses: settings.addresses.as_slice().into(),
+            addition: None,
             candidate: Candidate::new(settings),
             election: Election::default(),
             membership: Membership::default(),
@@ -98,6 +109,7 @@ impl VipInstance {
     pub(super) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.situation(context)),
+            addresses: Some(self.addresses.to_vec()),
             candidate: self.candidate.save(),
             membership: self.membership.clone(),
             draining_since: self.draining.as_ref().map(|draining| draining.since),
@@ -105,12 +117,81 @@ impl VipInstance {
         }
     }
 
-    pub(super) fn restore(&mut self, saved: SavedVip) {
+    pub(super) fn restore(&mut self, saved: SavedVip, now: Time) {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
         self.membership = saved.membership;
         self.draining = saved.draining_since.map(Draining::new);
+        if let Some(addresses) = saved.addresses {
+            self.addresses = addresses.into();
+            self.separate_added_addresses(now);
+        }
+    }
+
+    /// Applies new settings. Returns whether the guard needs other addresses.
+    pub(super) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
+        let has_changed = settings.addresses != self.settings().addresses;
+        self.candidate.reload(settings);
+        if has_changed {
+            self.separate_added_addresses(now);
+        }
+        has_changed
+    }
+
+    /// Leaves only those addresses of the settings to the election that it has had before (R22).
+    fn separate_added_addresses(&mut self, now: Time) {
+        let configured = self.settings().addresses.iter();
+        let (mut kept, mut added): (Vec<IpAddr>, Vec<IpAddr>) =
+            configured.partition(|address| self.addresses.contains(address));
+        if kept.is_empty() && !added.is_empty() {
+            kept = std::mem::take(&mut added);
+            self.election.replace_addresses(now);
+        }
+        self.addresses = kept.into();
+        self.addition = (!added.is_empty()).then(|| Addition::new(added.into()));
+    }
+
+    /// Lets a holder acquire the added addresses, and makes them part of the VIP (R22).
+    fn update_addition(&mut self, context: &Context<'_>) {
+        let Some(mut addition) = self.addition.take() else {
+            return;
+        };
+        let situation = self.situation(context);
+        let is_acquired = addition.update(self.is_holding(), &situation, &mut self.outputs);
+        // A backup acquires all addresses together, and one that another VIP still has would block
+        // the others. But a backup that serves clients needs all of them now.
+        let mut members = context.members.alive_or_suspect(context.now);
+        let own_config = context.node.settings.config;
+        let is_rolled_out = members.all(|(_, member)| member.advertisement().config == own_config);
+        let is_backup = self.state() != VipState::Active && !self.election.is_attempting();
+        let may_join = is_rolled_out || self.settings().is_all_active;
+        if is_acquired || is_backup && addition.is_idle() && may_join {
+            self.addresses = self.settings().addresses.as_slice().into();
+        } else {
+            self.addition = Some(addition);
+        }
+    }
+
+    /// Handles a report of the guard about the added addresses.
+    pub(super) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
+        let situation = self.situation(context);
+        if let Some(addition) = &mut self.addition {
+            addition.record(report, &situation, &mut self.outputs);
+        }
+    }
+
+    /// Requests the votes that the elections need, and returns the others.
+    pub(super) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
+        let id = self.id();
+        let intent = self.election.intent();
+        let term = self
+            .term()
+            .saturating_add((intent == Intent::Acquire).into());
+        quorum.set_intent(&self.addresses, intent, (id, term), now);
+        if let Some(addition) = &mut self.addition {
+            addition.update_votes(id, quorum, now);
+        }
     }
 
     pub(super) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
@@ -123,6 +204,7 @@ impl VipInstance {
         Situation {
             now,
             vip: self.id(),
+            addresses: Arc::clone(&self.addresses),
             me,
             own: self.candidate.own(context),
             members,
@@ -166,6 +248,7 @@ impl VipInstance {
                 }
             }
         }
+        self.update_addition(context);
         self.update_draining(context);
         let role = self.role(context);
         let holder = self.holder(context);
@@ -436,6 +519,24 @@ impl VipInstance {
         &self.settings().name
     }
 
+    /// The addresses that a hold of this node covers.
+    pub fn addresses(&self) -> &[IpAddr] {
+        &self.addresses
+    }
+
+    /// The addresses that a reload has added, and that a hold of this node doesn't cover yet.
+    pub fn added_addresses(&self) -> &[IpAddr] {
+        self.addition
+            .as_ref()
+            .map_or(&[], |addition| &addition.addresses)
+    }
+
+    /// Whether the guard has no order to add or remove addresses that it has not answered.
+    pub(super) fn is_at_rest(&self) -> bool {
+        let mut additions = self.addition.iter();
+        self.election.is_at_rest() && additions.all(|addition| addition.election.is_at_rest())
+    }
+
     /// Whether commands run after the VIP's transitions.
     pub fn has_notify(&self) -> bool {
         self.settings().has_notify
@@ -642,6 +743,7 @@ impl VipInstance {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
             && self.objection.is_none()
+            && (self.addition.is_none() || !self.is_holding())
             && self.draining_connections().is_none()
             && !self.ring().is_in_doubt;
         if !is_stable {
@@ -658,6 +760,9 @@ impl VipInstance {
     pub(super) fn deadline(&self, now: Time) -> Option<Time> {
         [
             self.election.deadline(),
+            self.addition
+                .as_ref()
+                .and_then(|addition| addition.election.deadline()),
             self.candidate.deadline(now),
             self.membership.deadline,
             self.defends_at,

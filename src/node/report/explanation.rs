@@ -279,6 +279,7 @@ impl Explainer<'_> {
             | Cause::Priority
             | Cause::Moved
             | Cause::PathFailed
+            | Cause::AddressesReplaced
             | Cause::HoldExpired => format!("it can't hold the VIP now ({})", cause.as_str()),
         }
     }

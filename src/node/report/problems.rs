@@ -446,7 +446,10 @@ fn of_vip<'a>(
         .filter(|mac| !core.members().is_member_mac(id, *mac));
     let obstacle = core.obstacle_to(id);
     let is_alone = core.members().alive_or_suspect(now).next().is_none();
+    let held = core.vip(id).filter(|own| own.state() == VipState::Active);
+    let pending = held.and_then(|own| own.added_addresses().first().copied());
     let found = [
+        pending.map(|address| Problem::AddressPending { vip, address }),
         (shown.holder.is_some() && holders.len() > 1)
             .then_some(Problem::VipConflict { vip, holders }),
         foreign_host.map(|mac| Problem::VipUsedElsewhere {

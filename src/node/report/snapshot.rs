@@ -333,13 +333,15 @@ impl Snapshot {
             Some(prefix) => format!("{}/{prefix}", address.ip),
             None => address.ip.to_string(),
         };
-        let grants = core.quorum().map(|quorum| {
+        // The addresses of a VIP are requested together, so one of them stands for all.
+        let first = election.addresses().first().copied();
+        let grants = core.quorum().zip(first).map(|(quorum, first)| {
             let granted_by: BTreeSet<String> = quorum
-                .granted_by(election.id(), now)
+                .granted_by(first, now)
                 .map(|id| self.member_name(id))
                 .collect();
             let promised_to = quorum
-                .promised_to(election.id(), now)
+                .promised_to(first, now)
                 .map(|id| self.member_name(id));
             status::Grants {
                 granted_by: granted_by.into_iter().collect(),

@@ -209,6 +209,8 @@ problems! {
         "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend.";
     VipAddressAdded(vip: &'a str, address: &'a str) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node.";
+    AddressPending(vip: &'a str, address: IpAddr) "address_pending" Degraded Node after 1 s:
+        "The holder of a VIP has not acquired an address that a reload has added.";
     ServiceWithoutBackend(service: &'a Service) "service_without_backend" Degraded Node after 0 s:
         "No backend of a service is usable, or none has passed its last health check.";
     NoMajority(cluster: &'a str, majority: &'a Majority) "no_majority" Degraded Cluster after 0 s:
@@ -536,6 +538,11 @@ impl Problem<'_> {
                     "allow 7780/udp between the nodes in both directions",
                 )
             }
+            Self::AddressPending { vip, address } => text(
+                vip,
+                format!("`{node}` holds `{vip}`, but has not acquired its new address {address}"),
+                "reload all nodes, because one may still have the address in another VIP; check that no other machine uses it",
+            ),
             Self::InterfaceUnusable {
                 vip,
                 interface,

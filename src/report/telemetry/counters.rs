@@ -126,7 +126,8 @@ fn can_occur(labels: &[(&str, &str)]) -> bool {
             | Cause::Priority
             | Cause::Conflict
             | Cause::NoMajority
-            | Cause::PathFailed,
+            | Cause::PathFailed
+            | Cause::AddressesReplaced,
         ) => &[Backup],
         Ok(Cause::HoldExpired | Cause::GuardLost | Cause::AddressRemoved | Cause::Group) => {
             &[Backup, Initialize]

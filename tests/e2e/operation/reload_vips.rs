@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, file, ready, reload, term, with};
 use crate::support::scene::{self, PATIENCE, Scene, has_address};
@@ -15,6 +16,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
     test_fn!(a_hundred_reloads_of_vips_and_services_leak_nothing).long(),
     test_fn!(a_vip_gets_other_addresses_and_another_interface),
+    test_fn!(an_address_changes_its_vip_after_its_old_holder_has_reloaded),
 ];
 
 const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 70));
@@ -174,5 +176,49 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
         .wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
     assert!(!is_on("eth1"));
     answers(&scene, began, 50)?;
+    Ok(())
+}
+
+fn an_address_changes_its_vip_after_its_old_holder_has_reloaded(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    ready(&scene)?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
+    let has = |node: &Node, address| has_address(node.machine(), address);
+    let third_vip = format!(
+        "[[vip]]\nname = 'vi_3'\naddresses = ['192.168.56.72', '{THIRD}']\ninterface = 'eth1'\npriority = {{ ha2 = 200 }}\n"
+    );
+    let before = with_second_vip(&file(ha1)?) + &third_vip;
+    change(ha1, &before)?;
+    change(ha2, &before)?;
+    lab.wait_for("both holders", PATIENCE, || {
+        has(ha1, SECOND) && has(ha2, THIRD)
+    })?;
+
+    let after = with(&before, &format!(", '{THIRD}']"), "]");
+    let after = with(
+        &after,
+        &format!("'{SECOND}']"),
+        &format!("'{SECOND}', '{THIRD}']"),
+    );
+    change(ha1, &after)?;
+    await_problem(
+        lab,
+        "ha1",
+        "address_pending",
+        &["`vi_2`", &THIRD.to_string()],
+    )?;
+    assert_eq!(
+        [has(ha1, SECOND), has(ha1, THIRD), has(ha2, THIRD)],
+        [true, false, true]
+    );
+
+    change(ha2, &after)?;
+    await_none(lab, &["ha1", "ha2"])?;
+    assert_eq!(
+        [has(ha1, SECOND), has(ha1, THIRD), has(ha2, THIRD)],
+        [true, true, false]
+    );
     Ok(())
 }

@@ -3,7 +3,8 @@
 //! count.
 //!
 //! A node that holds a VIP, or is about to acquire it, requests votes from all members again and
-//! again. A member that has not promised the VIP to another node grants it for a limited time:
+//! again. The votes are for its addresses, because the nodes can have them in different VIPs. A
+//! member that has not promised an address to another node grants it for a limited time:
 //!
 //! ```text
 //!   holder    requests ───────────────────── grant expires, by the holder's clock
@@ -20,7 +21,8 @@
 mod voters;
 mod votes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,7 +33,7 @@ use self::voters::OwnLists;
 use self::votes::{Vote, Votes};
 use crate::ids::{MemberId, VipId};
 use crate::members::Members;
-use crate::message::{Grant, Incarnation, RequestedVip, VoteRequest};
+use crate::message::{Grant, Incarnation, RequestedAddress, VoteRequest};
 use crate::time::Time;
 use crate::timing::{Timing, grant_for_holder};
 
@@ -39,6 +41,9 @@ use crate::timing::{Timing, grant_for_holder};
 /// value.
 const FIRST_RETRY: Duration = Duration::from_millis(2);
 const LONGEST_RETRY: Duration = Duration::from_millis(20);
+
+/// The term in the requests for addresses that are not part of a hold yet. No resignation ends it.
+pub(crate) const NO_TERM: u32 = u32::MAX;
 
 /// One node's part in the votes.
 #[derive(Debug, Clone)]
@@ -51,7 +56,10 @@ pub struct Quorum {
     /// This node grants nothing before: promises that it made before a restart may still be valid
     /// (R14).
     grants_from: Time,
-    vips: BTreeMap<VipId, Votes>,
+    addresses: BTreeMap<IpAddr, Votes>,
+    /// The addresses that a reload has taken from their VIPs, and that the kernel may still have.
+    /// Their requests continue unchanged (R23).
+    retired: BTreeSet<IpAddr>,
     /// When the last request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
     /// The time in the last request; see [`next_stamp`](Self::next_stamp).
@@ -61,13 +69,14 @@ pub struct Quorum {
     /// The number of requests since this node last requested another VIP.
     attempts: u32,
     /// Grants that this node has not used. The next request gives them back.
-    unused: Vec<VipId>,
+    unused: Vec<IpAddr>,
 }
 
 /// What this node needs the votes for a VIP for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Intent {
     /// This node needs none.
+    #[default]
     None,
     /// To acquire the VIP. Its guard has not been asked to hold it yet.
     Acquire,
@@ -76,13 +85,7 @@ pub(crate) enum Intent {
 }
 
 impl Quorum {
-    pub(crate) fn new(
-        me: MemberId,
-        voters: Voters,
-        vips: impl IntoIterator<Item = VipId>,
-        timing: Timing,
-        now: Time,
-    ) -> Self {
+    pub(crate) fn new(me: MemberId, voters: Voters, timing: Timing, now: Time) -> Self {
         let grant_time = timing.grant();
         Self {
             me,
@@ -90,10 +93,8 @@ impl Quorum {
             grant_time,
             request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
-            vips: vips
-                .into_iter()
-                .map(|vip| (vip, Votes::default()))
-                .collect(),
+            addresses: BTreeMap::new(),
+            retired: BTreeSet::new(),
             requested_at: None,
             last_stamp: Time::ZERO,
             urgent_until: now,
@@ -102,20 +103,13 @@ impl Quorum {
         }
     }
 
-    /// Continues with other voters, other VIPs or other times.
-    pub(crate) fn reload(
-        &mut self,
-        voters: Voters,
-        vips: impl IntoIterator<Item = VipId>,
-        timing: Timing,
-        now: Time,
-    ) {
+    /// Continues with other voters or other times.
+    pub(crate) fn reload(&mut self, voters: Voters, timing: Timing, now: Time) {
         let Self {
             grant_time,
             request_interval,
-            vips,
             ..
-        } = Self::new(self.me, Voters::default(), vips, timing, now);
+        } = Self::new(self.me, Voters::default(), timing, now);
         self.set_voters(voters, now);
         if grant_time != self.grant_time {
             // The grants that this node has can expire before its next regular request.
@@ -125,21 +119,20 @@ impl Quorum {
         }
         self.grant_time = grant_time;
         self.request_interval = request_interval;
-        let before = std::mem::replace(&mut self.vips, vips);
-        self.keep_votes(before, now);
+        self.addresses.retain(|_, votes| votes.is_in_use(now));
     }
 
     pub(crate) fn save(&self) -> SavedVotes {
         SavedVotes {
             grants_from: self.grants_from,
             lists: self.lists.clone(),
-            vips: self.vips.clone().into_iter().collect(),
+            addresses: self.addresses.clone(),
         }
     }
 
     pub(crate) fn restore(&mut self, old: SavedVotes, now: Time) {
         self.grants_from = old.grants_from;
-        self.keep_votes(old.vips, now);
+        self.addresses = old.addresses;
         let configured = std::mem::replace(&mut self.lists, old.lists);
         self.set_voters(configured.current, now);
     }
@@ -151,23 +144,37 @@ impl Quorum {
         // A grant doesn't name the list of the request that it answers, so this node adds that list
         // (R20). It ignores the grants that are still on their way.
         let since = self.next_stamp(now);
-        for votes in self.vips.values_mut() {
+        for votes in self.addresses.values_mut() {
             votes.record_former_list(&self.lists.current, since);
         }
         self.lists.replace(new, now + self.grant_time, now);
         self.requested_at = None;
     }
 
-    /// A promise for a removed VIP stays, because the VIP can come back.
-    fn keep_votes(&mut self, before: impl IntoIterator<Item = (VipId, Votes)>, now: Time) {
-        for (vip, mut votes) in before {
-            if let Some(kept) = self.vips.get_mut(&vip) {
-                *kept = votes;
-            } else if votes.promised_to(now).is_some() {
-                votes.clear();
-                self.vips.insert(vip, votes);
-            }
+    /// Retires the requested addresses that are no longer in the same VIP (R23). `vips` has the VIP
+    /// of each configured address.
+    pub(crate) fn retire_other_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
+        let has_left = |(address, votes): &(&IpAddr, &Votes)| {
+            let requested = votes.requested_for();
+            requested.is_some_and(|(vip, _)| vips.get(address) != Some(&vip))
+        };
+        let left = self.addresses.iter().filter(has_left);
+        self.retired.extend(left.map(|(address, _)| address));
+    }
+
+    /// Returns the votes for the retired addresses, which a new guard has removed (R23).
+    pub(crate) fn return_retired_votes(&mut self) {
+        for address in std::mem::take(&mut self.retired) {
+            self.return_vote(address);
         }
+    }
+
+    /// Ends the promises of all voters for an address that this node's kernel doesn't have.
+    pub(crate) fn return_vote(&mut self, address: IpAddr) {
+        let votes = self.addresses.entry(address).or_default();
+        votes.clear();
+        votes.end_unused_promise(self.me, Incarnation::default(), u64::MAX);
+        self.unused.push(address);
     }
 
     /// The voters in this node's configuration.
@@ -201,26 +208,29 @@ impl Quorum {
         }
     }
 
-    /// The voters that grant a VIP to this node, including this node.
-    pub fn granted_by(&self, vip: VipId, now: Time) -> impl Iterator<Item = MemberId> {
-        self.vips
-            .get(&vip)
+    /// The voters that grant an address to this node, including this node.
+    pub fn granted_by(&self, address: IpAddr, now: Time) -> impl Iterator<Item = MemberId> {
+        self.addresses
+            .get(&address)
             .into_iter()
             .flat_map(move |votes| votes.granted_by(now))
             .filter(|id| self.voters().contains(*id))
     }
 
-    /// The node to which this node has promised a VIP.
-    pub fn promised_to(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        self.vips.get(&vip)?.promised_to(now)
+    /// The node to which this node has promised an address.
+    pub fn promised_to(&self, address: IpAddr, now: Time) -> Option<MemberId> {
+        self.addresses.get(&address)?.promised_to(now)
     }
 
-    /// Until when a majority grants a VIP to this node, by this node's clock (R13). In the past if
-    /// too few nodes do.
-    pub(crate) fn granted_until(&self, vip: VipId) -> Time {
-        self.vips
-            .get(&vip)
-            .map_or(Time::ZERO, |votes| votes.granted_until(self.voters()))
+    /// Until when a majority grants all these addresses to this node, by this node's clock (R13).
+    /// In the past if too few nodes do.
+    pub(crate) fn granted_until(&self, addresses: &[IpAddr]) -> Time {
+        let ends = addresses.iter().map(|address| {
+            let votes = self.addresses.get(address);
+            let current = votes.filter(|_| !self.retired.contains(address));
+            current.map_or(Time::ZERO, |votes| votes.granted_until(self.voters()))
+        });
+        ends.min().unwrap_or(Time::ZERO)
     }
 
     /// Handles a member's request. Returns what it is granted, if anything.
@@ -232,8 +242,8 @@ impl Quorum {
         now: Time,
     ) -> Option<Grant> {
         let requested_at = request.requested_at;
-        for vip in &request.unused {
-            if let Some(votes) = self.vips.get_mut(vip) {
+        for address in &request.unused {
+            if let Some(votes) = self.addresses.get_mut(address) {
                 votes.end_unused_promise(from, incarnation, requested_at);
             }
         }
@@ -241,20 +251,20 @@ impl Quorum {
             return None;
         }
         let valid_for = request.valid_for.min(self.grant_time);
-        let mut vips = Vec::new();
-        for RequestedVip { vip, term } in &request.vips {
-            if let Some(votes) = self.vips.get_mut(vip)
-                && votes.promise(from, incarnation, *term, requested_at, now, now + valid_for)
-            {
-                vips.push(*vip);
+        let until = now + valid_for;
+        let mut addresses = Vec::new();
+        for &RequestedAddress { address, vip, term } in &request.addresses {
+            let votes = self.addresses.entry(address).or_default();
+            if votes.promise(from, incarnation, (vip, term), requested_at, now, until) {
+                addresses.push(address);
             }
         }
         let other_lists = self.lists.other_than(&request.voters, now);
-        (!vips.is_empty()).then_some(Grant {
+        (!addresses.is_empty()).then_some(Grant {
             requested_at,
             valid_for,
             other_lists,
-            vips,
+            addresses,
         })
     }
 
@@ -269,8 +279,8 @@ impl Quorum {
             until,
             other_lists: grant.other_lists.clone(),
         };
-        for vip in &grant.vips {
-            if let Some(votes) = self.vips.get_mut(vip) {
+        for address in &grant.addresses {
+            if let Some(votes) = self.addresses.get_mut(address) {
                 votes.record_vote(from, requested_at, &vote);
             }
         }
@@ -281,36 +291,41 @@ impl Quorum {
 
     /// Records that a node has released a VIP: promises and grants for that term end.
     pub(crate) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
-        let is_mine = of == self.me;
-        if let Some(votes) = self.vips.get_mut(&vip) {
-            votes.record_resignation(of, term);
-            if is_mine {
+        for votes in self.addresses.values_mut() {
+            votes.record_resignation(of, vip, term);
+            if of == self.me && votes.requested_for() == Some((vip, term)) {
                 votes.clear();
             }
         }
     }
 
-    /// Sets what this node needs the votes for a VIP for.
-    pub(crate) fn set_intent(&mut self, vip: VipId, intent: Intent, term: u32, now: Time) {
+    /// Sets what this node needs the votes for some addresses for. `hold` is their VIP and its
+    /// term.
+    pub(crate) fn set_intent(
+        &mut self,
+        addresses: &[IpAddr],
+        intent: Intent,
+        hold: (VipId, u32),
+        now: Time,
+    ) {
         let since = self.next_stamp(now);
-        let me = self.me;
-        let Some(votes) = self.vips.get_mut(&vip) else {
-            return;
-        };
-        match (votes.set_intent(intent, term, since), intent) {
-            (Intent::None, Intent::Acquire | Intent::Hold) => {
-                self.requested_at = None;
-                self.attempts = 0;
-                self.urgent_until = now + self.grant_time * 2;
+        for address in addresses {
+            if self.retired.contains(address) {
+                continue;
             }
-            (Intent::Acquire, Intent::None) => {
-                votes.end_unused_promise(me, Incarnation::default(), u64::MAX);
-                self.unused.push(vip);
+            let votes = self.addresses.entry(*address).or_default();
+            let is_new = votes.requested_for() != Some(hold);
+            match (votes.set_intent(intent, hold, since), intent) {
+                (Intent::Acquire, Intent::None) => self.return_vote(*address),
+                (_, Intent::Acquire | Intent::Hold) if is_new => {
+                    self.requested_at = None;
+                    self.attempts = 0;
+                    self.urgent_until = now + self.grant_time * 2;
+                }
+                // After a hold the promises have to expire, because the guard may still have the
+                // addresses.
+                _ => {}
             }
-            // After a hold the promises have to expire, because the guard may still have the
-            // addresses.
-            (Intent::Hold | Intent::None, Intent::None)
-            | (Intent::Acquire | Intent::Hold, Intent::Acquire | Intent::Hold) => {}
         }
     }
 
@@ -331,18 +346,22 @@ impl Quorum {
             until: self.grant_end(now, valid_for),
             other_lists: self.lists.other_than(self.voters(), now),
         };
-        let mut vips = Vec::new();
-        for (vip, votes) in &mut self.vips {
-            let Some(term) = votes.requested_term() else {
+        let mut addresses = Vec::new();
+        for (address, votes) in &mut self.addresses {
+            let Some(hold @ (vip, term)) = votes.requested_for() else {
                 continue;
             };
-            vips.push(RequestedVip { vip: *vip, term });
+            addresses.push(RequestedAddress {
+                address: *address,
+                vip,
+                term,
+            });
             // This node votes too. Its own promise to another node binds it.
             if now >= self.grants_from
                 && votes.promise(
                     self.me,
                     Incarnation::default(),
-                    term,
+                    hold,
                     requested_at,
                     now,
                     now + valid_for,
@@ -358,7 +377,7 @@ impl Quorum {
             requested_at,
             valid_for,
             voters: self.voters().clone(),
-            vips,
+            addresses,
             unused,
         })
     }
@@ -409,9 +428,9 @@ impl Quorum {
     }
 
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
-        self.vips
+        self.addresses
             .values()
-            .filter(|votes| votes.requested_term().is_some())
+            .filter(|votes| votes.requested_for().is_some())
     }
 
     /// When a grant expires for its holder.
@@ -426,7 +445,7 @@ impl Quorum {
 pub(crate) struct SavedVotes {
     grants_from: Time,
     lists: OwnLists,
-    vips: Vec<(VipId, Votes)>,
+    addresses: BTreeMap<IpAddr, Votes>,
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ const TIMING: Timing = Timing {
     hang_timeout: Duration::from_millis(250),
 };
 const VIP: VipId = VipId(1);
+const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
 fn at(milliseconds: u64) -> Time {
     Time::from_nanos((1000 + milliseconds) * 1_000_000)
@@ -20,7 +21,7 @@ fn list(nodes: impl IntoIterator<Item = u64>) -> Voters {
 /// A node that started long ago, with the voters from 1 to `last_voter`.
 fn node(number: u64, last_voter: u64) -> Quorum {
     let voters = list(1..=last_voter);
-    Quorum::new(MemberId(number), voters, [VIP], TIMING, Time::ZERO)
+    Quorum::new(MemberId(number), voters, TIMING, Time::ZERO)
 }
 
 fn incarnation(number: u64) -> Incarnation {
@@ -33,7 +34,11 @@ fn request_for(term: u32, requested_at: Time) -> VoteRequest {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_millis(500),
         voters: list(1..=3),
-        vips: vec![RequestedVip { vip: VIP, term }],
+        addresses: vec![RequestedAddress {
+            address: ADDRESS,
+            vip: VIP,
+            term,
+        }],
         unused: vec![],
     }
 }
@@ -52,7 +57,7 @@ fn grants(voter: &mut Quorum, from: u64, term: u32, now: Time) -> bool {
 
 /// Whether a majority grants the VIP to a node for another 300 ms.
 fn has_majority(node: &Quorum, now: Time) -> bool {
-    node.granted_until(VIP) >= now + Duration::from_millis(300)
+    node.granted_until(&[ADDRESS]) >= now + Duration::from_millis(300)
 }
 
 /// The request that a node sends now.
@@ -76,11 +81,11 @@ fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
 fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     assert!(!has_majority(&one, at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
-    assert_eq!(one.granted_until(VIP), at(470));
+    assert_eq!(one.granted_until(&[ADDRESS]), at(470));
 }
 
 #[test]
@@ -88,7 +93,7 @@ fn a_promised_vip_is_granted_to_no_other_node_until_the_promise_expires() {
     let mut voter = node(3, 3);
     assert!(grants(&mut voter, 1, 1, at(0)));
     assert!(!grants(&mut voter, 2, 2, at(499)));
-    assert_eq!(voter.promised_to(VIP, at(499)), Some(MemberId(1)));
+    assert_eq!(voter.promised_to(ADDRESS, at(499)), Some(MemberId(1)));
     assert!(grants(&mut voter, 2, 2, at(500)));
     assert!(!grants(&mut voter, 1, 1, at(510)));
 }
@@ -122,12 +127,12 @@ fn a_resignation_ends_the_promise_for_its_term_but_not_for_a_later_one() {
 
 #[test]
 fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
-    let mut voter = Quorum::new(MemberId(3), list(1..=3), [VIP], TIMING, at(0));
+    let mut voter = Quorum::new(MemberId(3), list(1..=3), TIMING, at(0));
     assert!(!grants(&mut voter, 1, 1, at(499)));
     assert!(grants(&mut voter, 1, 1, at(500)));
 
-    let mut alone = Quorum::new(MemberId(1), list([1]), [VIP], TIMING, at(0));
-    alone.set_intent(VIP, Intent::Acquire, 1, at(10));
+    let mut alone = Quorum::new(MemberId(1), list([1]), TIMING, at(0));
+    alone.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(10));
     request_votes(&mut alone, &mut [], at(10));
     assert!(
         !has_majority(&alone, at(10)),
@@ -139,16 +144,16 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
 fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     let request = next_request(&mut one, at(0));
     let late_grant = voter
         .answer_request(MemberId(1), incarnation(1), &request, at(0))
         .expect("the VIP is free");
-    one.set_intent(VIP, Intent::None, 1, at(10));
+    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     let request = next_request(&mut one, at(10));
     assert_eq!(
-        (&request.unused[..], &request.vips[..]),
-        (&[VIP][..], &[][..])
+        (&request.unused[..], &request.addresses[..]),
+        (&[ADDRESS][..], &[][..])
     );
     assert!(
         voter
@@ -157,7 +162,7 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     );
     assert!(grants(&mut voter, 2, 1, at(10)), "the VIP is free again");
 
-    one.set_intent(VIP, Intent::Acquire, 1, at(20));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
     one.next_request(at(20), false);
     one.record_grant(MemberId(3), &late_grant, at(20));
     assert!(!has_majority(&one, at(20)));
@@ -167,11 +172,11 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
 fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     one.next_request(at(0), false);
-    one.set_intent(VIP, Intent::None, 1, at(10));
+    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     let giving_back = next_request(&mut one, at(10));
-    one.set_intent(VIP, Intent::Acquire, 1, at(20));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
     let newer = next_request(&mut one, at(20));
     assert!(
         voter
@@ -189,9 +194,9 @@ fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
 #[test]
 fn grants_are_not_given_back_after_a_hold() {
     let mut one = node(1, 3);
-    one.set_intent(VIP, Intent::Hold, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     one.next_request(at(0), false);
-    one.set_intent(VIP, Intent::None, 1, at(10));
+    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     assert_eq!(
         one.request_due_at(at(10)),
         None,
@@ -201,7 +206,7 @@ fn grants_are_not_given_back_after_a_hold() {
 
 /// Whether a node gets a majority from its own vote and those of `voters`.
 fn is_elected(mut node: Quorum, voters: &mut [&mut Quorum], now: Time) -> bool {
-    node.set_intent(VIP, Intent::Acquire, 1, now);
+    node.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), now);
     request_votes(&mut node, voters, now);
     has_majority(&node, now)
 }
@@ -217,7 +222,7 @@ fn a_node_whose_list_differs_by_two_nodes_promises_nothing_and_stops_no_other() 
     let mut other = node(2, 5);
     let voters = &mut [&mut other, &mut node(3, 3)];
     assert!(is_elected(node(1, 3), voters, at(0)));
-    assert_eq!(other.promised_to(VIP, at(0)), None);
+    assert_eq!(other.promised_to(ADDRESS, at(0)), None);
 }
 
 #[test]
@@ -232,7 +237,7 @@ fn a_vote_from_a_node_with_another_list_counts_only_with_a_majority_of_that_list
 #[test]
 fn a_former_list_needs_a_majority_for_one_grant_time() {
     let mut one = node(1, 2);
-    one.reload(list([1]), [VIP], TIMING, at(0));
+    one.reload(list([1]), TIMING, at(0));
     assert!(!is_elected(one.clone(), &mut [], at(499)));
     assert!(is_elected(one, &mut [], at(500)));
 }
@@ -240,13 +245,13 @@ fn a_former_list_needs_a_majority_for_one_grant_time() {
 #[test]
 fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon() {
     let mut one = node(1, 3);
-    one.set_intent(VIP, Intent::Hold, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut node(2, 3), &mut node(3, 3)], at(0));
     let mut new_daemon = node(1, 4);
     new_daemon.restore(one.save(), at(10));
-    one.reload(list(1..=4), [VIP], TIMING, at(10));
+    one.reload(list(1..=4), TIMING, at(10));
     for holder in [one, new_daemon] {
-        assert_eq!(holder.granted_until(VIP), at(450));
+        assert_eq!(holder.granted_until(&[ADDRESS]), at(450));
         assert_eq!(
             holder.lists.other_than(holder.voters(), at(10)),
             [list(1..=3)]
@@ -278,18 +283,18 @@ fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_
 fn a_member_has_one_vote_however_often_it_grants() {
     let mut one = node(1, 5);
     let mut two = node(2, 5);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     for n in 0..5 {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
     }
-    assert_eq!(one.granted_by(VIP, at(80)).count(), 2);
+    assert_eq!(one.granted_by(ADDRESS, at(80)).count(), 2);
     assert!(!has_majority(&one, at(80)));
 }
 
 #[test]
 fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answered() {
     let mut one = node(1, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     assert_eq!(one.request_due_at(at(0)), Some(at(0)));
     for (requested, due) in [(0, 2), (2, 6), (6, 14), (14, 30), (30, 50)] {
         request_votes(&mut one, &mut [], at(requested));
@@ -298,7 +303,7 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
     assert_eq!(
@@ -325,7 +330,7 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
     let mut one = node(1, 3);
     let mut two = node(2, 3);
     assert_eq!(one.next_request(at(0), true), None, "it needs no votes");
-    one.set_intent(VIP, Intent::Hold, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!(one.next_request(at(49), true), None);
     assert_eq!(
@@ -343,19 +348,19 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
 #[test]
 fn a_grant_with_an_impossible_time_does_not_count() {
     let mut one = node(1, 3);
-    one.set_intent(VIP, Intent::Acquire, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     let grant = |requested_at: Time| Grant {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_secs(1000),
         other_lists: Vec::new(),
-        vips: vec![VIP],
+        addresses: vec![ADDRESS],
     };
     request_votes(&mut one, &mut [], at(0));
     one.record_grant(MemberId(2), &grant(at(5000)), at(0));
     assert!(!has_majority(&one, at(0)), "the request is in the future");
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
     assert_eq!(
-        one.granted_until(VIP),
+        one.granted_until(&[ADDRESS]),
         at(450),
         "a grant is valid no longer than requested"
     );
@@ -365,10 +370,10 @@ fn a_grant_with_an_impossible_time_does_not_count() {
 fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(VIP, Intent::Hold, 1, at(0));
+    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     let old = next_request(&mut one, at(0));
     one.record_resignation(MemberId(1), VIP, 1);
-    one.set_intent(VIP, Intent::Acquire, 2, at(0));
+    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 2), at(0));
     let new = next_request(&mut one, at(0));
     for (request, counts) in [(old, false), (new, true)] {
         let grant = voter
@@ -377,4 +382,31 @@ fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
         one.record_grant(MemberId(3), &grant, at(1));
         assert_eq!(has_majority(&one, at(1)), counts);
     }
+}
+
+#[test]
+fn the_resignation_of_another_vip_ends_no_promise() {
+    let mut voter = node(3, 3);
+    assert!(grants(&mut voter, 1, 1, at(0)));
+    voter.record_resignation(MemberId(1), VipId(2), 1);
+    assert!(!grants(&mut voter, 2, 1, at(1)));
+}
+
+#[test]
+fn an_address_that_has_left_its_vip_is_requested_until_its_votes_are_returned() {
+    let mut one = node(1, 3);
+    let mut two = node(2, 3);
+    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    request_votes(&mut one, &mut [&mut two], at(0));
+    one.retire_other_addresses(&[(ADDRESS, VipId(2))].into());
+    one.set_intent(&[ADDRESS], Intent::None, (VipId(2), 0), at(1));
+    request_votes(&mut one, &mut [&mut two], at(400));
+    assert!(
+        !has_majority(&one, at(400)),
+        "its new VIP can't use these votes"
+    );
+    assert!(!grants(&mut two, 3, 1, at(600)));
+    one.return_retired_votes();
+    request_votes(&mut one, &mut [&mut two], at(600));
+    assert!(grants(&mut two, 3, 1, at(600)));
 }

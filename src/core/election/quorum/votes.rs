@@ -1,4 +1,4 @@
-//! The votes for one VIP: what this node has promised to another one, and what the members have
+//! The votes for one address: what this node has promised to another one, and what the members have
 //! granted to this node.
 
 use std::collections::BTreeMap;
@@ -6,22 +6,21 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Intent, Voters};
-use crate::ids::MemberId;
+use crate::ids::{MemberId, VipId};
 use crate::message::Incarnation;
 use crate::time::Time;
 
-/// The promise and the grants for one VIP.
+/// The promise and the grants for one address.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Votes {
     promise: Option<Promise>,
-    #[serde(skip)]
     request: Option<Request>,
     /// The latest vote of each member. A restarted member still has one vote.
     received: BTreeMap<MemberId, Vote>,
 }
 
-/// This node's promise to grant the VIP to no other node.
+/// This node's promise to grant the address to no other node.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Promise {
@@ -29,18 +28,20 @@ struct Promise {
     /// After a restart the same node has to wait like any other, because its guard may still hold
     /// the VIP.
     incarnation: Incarnation,
-    term: u32,
+    /// The VIP that has the address on that node, and its term, by the latest request.
+    hold: (VipId, u32),
     /// The latest request that it answers, by the other node's clock.
     requested_at: u64,
     until: Time,
 }
 
 /// What this node requests the votes for.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Request {
     since: Time,
     intent: Intent,
-    term: u32,
+    hold: (VipId, u32),
 }
 
 /// A member's vote for this node.
@@ -54,12 +55,12 @@ pub(super) struct Vote {
 }
 
 impl Votes {
-    /// Promises the VIP to a node until `until`. Returns `false` if another node has a promise.
+    /// Promises the address to a node until `until`. Returns `false` if another node has a promise.
     pub(super) fn promise(
         &mut self,
         to: MemberId,
         incarnation: Incarnation,
-        term: u32,
+        hold: (VipId, u32),
         requested_at: u64,
         now: Time,
         until: Time,
@@ -67,8 +68,8 @@ impl Votes {
         match &mut self.promise {
             Some(known) if (known.to, known.incarnation) == (to, incarnation) => {
                 // A late request must not shorten the promise.
-                known.requested_at = known.requested_at.max(requested_at);
-                known.term = known.term.max(term);
+                (known.requested_at, known.hold) =
+                    (known.requested_at, known.hold).max((requested_at, hold));
                 known.until = known.until.max(until);
                 true
             }
@@ -77,7 +78,7 @@ impl Votes {
                 self.promise = Some(Promise {
                     to,
                     incarnation,
-                    term,
+                    hold,
                     requested_at,
                     until,
                 });
@@ -101,9 +102,11 @@ impl Votes {
     }
 
     /// Ends the promise for a hold that is over.
-    pub(super) fn record_resignation(&mut self, of: MemberId, term: u32) {
-        self.promise
-            .take_if(|known| known.to == of && known.term <= term);
+    pub(super) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
+        self.promise.take_if(|known| {
+            let (known_vip, known_term) = known.hold;
+            (known.to, known_vip) == (of, vip) && known_term <= term
+        });
     }
 
     /// The node that has this node's promise.
@@ -114,7 +117,7 @@ impl Votes {
     }
 
     /// Sets what this node requests, and returns the intent before.
-    pub(super) fn set_intent(&mut self, intent: Intent, term: u32, now: Time) -> Intent {
+    pub(super) fn set_intent(&mut self, intent: Intent, hold: (VipId, u32), now: Time) -> Intent {
         let before = self.request.map_or(Intent::None, |request| request.intent);
         if intent == Intent::None {
             self.clear();
@@ -123,15 +126,20 @@ impl Votes {
             self.request = Some(Request {
                 since,
                 intent,
-                term,
+                hold,
             });
         }
         before
     }
 
-    /// The term for which this node requests the VIP.
-    pub(super) fn requested_term(&self) -> Option<u32> {
-        self.request.map(|request| request.term)
+    /// The VIP and the term for which this node requests the address.
+    pub(super) fn requested_for(&self) -> Option<(VipId, u32)> {
+        self.request.map(|request| request.hold)
+    }
+
+    /// Whether this node requests the address, or has promised it.
+    pub(super) fn is_in_use(&self, now: Time) -> bool {
+        self.request.is_some() || self.promised_to(now).is_some()
     }
 
     /// Records a member's answer to the request of `requested_at`.
@@ -163,7 +171,7 @@ impl Votes {
         self.request = None;
     }
 
-    /// Until when a majority of `voters` grants the VIP (R19, R20).
+    /// Until when a majority of `voters` grants the address (R19, R20).
     pub(super) fn granted_until(&self, voters: &Voters) -> Time {
         let ends = || self.received.iter().map(|(id, vote)| (*id, vote.until));
         let counted = self.received.iter().map(|(id, vote)| {
@@ -174,7 +182,7 @@ impl Votes {
         voters.majority_until(counted)
     }
 
-    /// The members that grant the VIP now.
+    /// The members that grant the address now.
     pub(super) fn granted_by(&self, now: Time) -> impl Iterator<Item = MemberId> {
         self.received
             .iter()

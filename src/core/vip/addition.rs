@@ -1,0 +1,138 @@
+//! The addresses that a reload adds to a VIP (R22 of `PROTOCOL.md`).
+//!
+//! Another node may still have them under another VIP. So the holder acquires them in an election
+//! of their own, with probes and votes, while it keeps the VIP's other addresses. The guard gets
+//! them as a further VIP.
+//!
+//! ```text
+//!   reload ──> separate ── this node holds the VIP and has acquired them ──> part of the VIP
+//!                  └────── this node is a backup, and all members have its file ──────┘
+//! ```
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crate::election::quorum::{Intent, NO_TERM, Quorum};
+use crate::election::{Action, Election, Situation};
+use crate::event::Output;
+use crate::guard::{VipOrder, VipReport};
+use crate::ids::VipId;
+use crate::time::Time;
+use crate::transition::{Cause, VipState};
+
+/// The added addresses of one VIP, until they are part of it.
+#[derive(Debug, Clone)]
+pub(crate) struct Addition {
+    pub(super) addresses: Arc<[IpAddr]>,
+    pub(crate) election: Election,
+    /// Why the kernel can't have the addresses.
+    obstacle: Option<Cause>,
+    /// The guard has removed the addresses, and their votes are not returned yet.
+    has_released: bool,
+}
+
+impl Addition {
+    pub(super) fn new(addresses: Arc<[IpAddr]>) -> Self {
+        Self {
+            addresses,
+            election: Election::default(),
+            obstacle: None,
+            has_released: false,
+        }
+    }
+
+    /// Makes the decisions of a round. `of_vip` is the situation of the VIP itself. Returns whether
+    /// the addresses can become part of this node's hold.
+    pub(super) fn update(
+        &mut self,
+        holds_vip: bool,
+        of_vip: &Situation<'_>,
+        outputs: &mut Vec<Output>,
+    ) -> bool {
+        let mut situation = self.situation(of_vip);
+        situation.own.obstacle = self.obstacle.or((!holds_vip).then_some(Cause::Ineligible));
+        self.election.update(&situation);
+        if !holds_vip && self.election.hold().is_some() {
+            self.election.release(None, Cause::Ineligible, of_vip.now);
+        }
+        self.carry_out(situation.vip, outputs);
+        // The VIP's hold and fence last as long as the grants for its other addresses (R13).
+        self.election.hold().is_some() && situation.granted_until() >= of_vip.granted_until()
+    }
+
+    /// Handles a report of the guard about the added addresses.
+    pub(super) fn record(
+        &mut self,
+        report: VipReport,
+        of_vip: &Situation<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
+        let situation = self.situation(of_vip);
+        let election = &mut self.election;
+        match report {
+            VipReport::Link { state, .. } => self.obstacle = state.obstacle(),
+            VipReport::Probed {
+                requested_at,
+                competitors,
+            } => {
+                election.probe_confirmed(requested_at, &situation);
+                for mac in competitors {
+                    election.address_probed_by(mac, &situation);
+                }
+            }
+            VipReport::Answered { mac, by_ip } => election.address_answered(mac, by_ip, &situation),
+            VipReport::Held { until, term } if term == election.term() => {
+                election.hold_confirmed(until, &situation);
+            }
+            // During an acquisition this is the answer to an earlier order.
+            VipReport::Released if election.is_acquiring() => {}
+            VipReport::Released | VipReport::Expired | VipReport::Removed => {
+                election.hold_ended(Cause::GuardLost, &situation);
+            }
+            VipReport::Refused => {
+                // The next guard tries again.
+                self.obstacle = Some(Cause::AddressRefused);
+                election.hold_ended(Cause::AddressRefused, &situation);
+            }
+            _ => {}
+        }
+        self.carry_out(situation.vip, outputs);
+    }
+
+    /// Requests or returns the votes for the addresses.
+    pub(super) fn update_votes(&mut self, vip: VipId, quorum: &mut Quorum, now: Time) {
+        if std::mem::take(&mut self.has_released) {
+            self.addresses
+                .iter()
+                .for_each(|address| quorum.return_vote(*address));
+        }
+        quorum.set_intent(&self.addresses, self.election.intent(), (vip, NO_TERM), now);
+    }
+
+    /// Whether the guard has no order for the addresses, and this node requests no votes for them.
+    pub(super) fn is_idle(&self) -> bool {
+        self.election.public_state() != VipState::Active && self.election.intent() == Intent::None
+    }
+
+    /// No member advertises the id of an addition. So only probes and votes decide its election.
+    fn situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
+        Situation {
+            vip: of_vip.vip.counterpart(),
+            addresses: Arc::clone(&self.addresses),
+            ..of_vip.clone()
+        }
+    }
+
+    fn carry_out(&mut self, id: VipId, outputs: &mut Vec<Output>) {
+        for action in self.election.take_actions() {
+            match action {
+                Action::Order(order) => outputs.push(Output::Order(id, order)),
+                Action::Release { .. } => {
+                    outputs.push(Output::Order(id, VipOrder::Release { drain: false }));
+                }
+                Action::Resign(_) => self.has_released = true,
+                Action::Query(_) | Action::Transition(_) => {}
+            }
+        }
+    }
+}
