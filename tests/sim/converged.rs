@@ -32,7 +32,26 @@ pub(crate) fn converged(world: &World) -> Result<Vec<Option<usize>>, String> {
         holders.push(holder);
     }
     check_shares(world, &holders)?;
+    check_extra_address(world, &holders)?;
     Ok(holders)
+}
+
+/// The address that reloads move is on the holder of its VIP, and nowhere else.
+fn check_extra_address(world: &World, holders: &[Option<usize>]) -> Result<(), String> {
+    let holder = world.machines[0]
+        .addresses
+        .extra_in
+        .and_then(|vip| holders[vip]);
+    let answering: Vec<usize> = (0..world.machines.len())
+        .filter(|index| world.machines[*index].answers(world.common.vips))
+        .collect();
+    if answering == holder.as_slice() {
+        Ok(())
+    } else {
+        Err(format!(
+            "the machines {answering:?} have the further address, not {holder:?}"
+        ))
+    }
 }
 
 /// Exactly one machine holds the VIP, the right one, and all cores report it. No machine does if
@@ -344,7 +363,7 @@ pub(crate) fn is_hand_back_delayed(world: &World, vip: usize, holder: usize, to:
 
 /// The machines that can hold a VIP. A machine's priority is lower than that of a machine that
 /// reaches more backends.
-fn candidates(world: &World, vip: usize) -> Vec<Candidate> {
+pub(crate) fn candidates(world: &World, vip: usize) -> Vec<Candidate> {
     let mut candidates: Vec<Candidate> = (0..world.machines.len())
         .filter_map(|index| Some((index, own_priority(world, vip, index)?)))
         .collect();

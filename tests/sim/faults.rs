@@ -7,7 +7,7 @@ use chinthe_core::{AdminState, OverrideTarget, OverrideValue, Voters};
 
 use crate::kernel::Request;
 use crate::machine::{
-    Common, Node, PathFaults, SERVICE, backend_name, list, member, node_name, vip_name,
+    Addresses, Common, Node, PathFaults, SERVICE, backend_name, list, member, node_name, vip_name,
 };
 use crate::network::Quality;
 use crate::random::Random;
@@ -135,12 +135,29 @@ pub(crate) enum Fault {
         machine: usize,
         voters: Voters,
     },
+    /// A reload with other addresses or names of the VIPs.
+    ChangeAddresses {
+        machine: usize,
+        addresses: Addresses,
+    },
     /// A new daemon takes over.
     Upgrade(usize),
     Paths {
         machine: usize,
         faults: PathFaults,
     },
+}
+
+impl Fault {
+    /// An operator on the first machine moves a VIP.
+    pub(crate) fn pin(vip: usize, to: usize) -> Self {
+        Self::Command(OperatorCommand {
+            machine: 0,
+            target: OverrideTarget::Vip { vip: vip_name(vip) },
+            value: OverrideValue::Holder(Some(member(to))),
+            lasting: None,
+        })
+    }
 }
 
 /// A process gets no CPU time in the middle of its work.
@@ -376,6 +393,29 @@ impl Faults {
             self.events.push((at, Fault::Terminate(machine)));
             at += random.between(Duration::from_millis(20), Duration::from_millis(300));
             self.events.push((at, Fault::Start(machine)));
+        }
+        self.sort_events();
+    }
+
+    /// Adds reloads that add, move or remove an address, or rename the VIPs. Some nodes reload late
+    /// or never.
+    pub(crate) fn add_changes_of_addresses(
+        &mut self,
+        random: &mut Random,
+        nodes: usize,
+        vips: usize,
+    ) {
+        for _ in 0..=random.below(4) {
+            let addresses = Addresses {
+                extra_in: Some(random.below(vips + 1)).filter(|vip| *vip < vips),
+                is_renamed: random.below(4) == 0,
+            };
+            let at = random.up_to(self.heal_at);
+            for machine in 0..nodes {
+                let delay = Duration::from_millis(random.pick(&[0, 5, 5, 300, 5000]));
+                let change = Fault::ChangeAddresses { machine, addresses };
+                self.events.push((at + random.up_to(delay), change));
+            }
         }
         self.sort_events();
     }

@@ -11,7 +11,7 @@ use chinthe_core::{LinkState, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::kernel::{Entry, Request};
-use crate::machine::{mac, vip_id, vip_index};
+use crate::machine::{address_index, mac};
 use crate::steps::{Place, Step, name_of_action};
 use crate::world::{Arp, Event, Payload, World};
 
@@ -25,6 +25,8 @@ pub(crate) struct GuardProcess {
     /// Unique in the simulation.
     pub(crate) id: u64,
     guard: Guard,
+    /// For each VIP: the indexes of its addresses in the kernel.
+    addresses: Vec<Vec<usize>>,
     /// SIGSTOP: all that arrives has to wait.
     pub(crate) stopped: bool,
     /// When the process was started or continued, in simulation time.
@@ -82,8 +84,15 @@ impl GuardProcess {
         let inherited = vips
             .iter()
             .map(|vip| vip.inherited.hold.map_or(Time::ZERO, |hold| hold.until));
+        let indexes = |vip: &GuardVip| {
+            let mut indexes: Vec<usize> =
+                vip.addresses.iter().copied().map(address_index).collect();
+            indexes.dedup();
+            indexes
+        };
         Self {
             id,
+            addresses: vips.iter().map(indexes).collect(),
             ordered_until: inherited.collect(),
             guard: Guard::new(vips, timing, local),
             stopped: false,
@@ -118,11 +127,25 @@ impl GuardProcess {
             .unwrap_or_default()
     }
 
-    /// Receives a packet for a VIP. The socket's buffer is limited, so duplicates are dropped.
-    pub(crate) fn receive(&mut self, vip: usize, packet: guard::Event) {
-        if vip < self.guard.vips().len() && !self.packets.contains(&packet) {
-            self.packets.push(packet);
-        }
+    /// Receives a packet for an address. The socket's buffer is limited, so duplicates are dropped.
+    pub(crate) fn receive(&mut self, address: usize, for_vip: impl Fn(usize) -> guard::Event) {
+        let vip = self.addresses.iter().position(|all| all.contains(&address));
+        let packet = vip
+            .map(for_vip)
+            .filter(|packet| !self.packets.contains(packet));
+        self.packets.extend(packet);
+    }
+
+    /// The addresses of VIPs, each with its VIP.
+    fn addresses_of(
+        &self,
+        vips: impl IntoIterator<Item = usize>,
+    ) -> impl Iterator<Item = (usize, usize)> {
+        vips.into_iter().flat_map(|vip| {
+            self.addresses[vip]
+                .iter()
+                .map(move |address| (vip, *address))
+        })
     }
 
     fn read_packets(&mut self, local: Time) {
@@ -148,10 +171,13 @@ impl GuardProcess {
     }
 
     fn record_order(&mut self, vip: VipId, order: &VipOrder) {
-        if let (VipOrder::Hold { until, .. }, Some(known)) =
-            (order, self.ordered_until.get_mut(vip_index(vip)))
-        {
-            *known = (*known).max(*until);
+        let position = self
+            .guard
+            .vips()
+            .iter()
+            .position(|known| known.config.id == vip);
+        if let (VipOrder::Hold { until, .. }, Some(known)) = (order, position) {
+            self.ordered_until[known] = self.ordered_until[known].max(*until);
         }
     }
 
@@ -367,14 +393,15 @@ impl World {
         if now > call.begins_at {
             machine.record_delay(now);
         }
-        let silent: Vec<usize> = match call.action {
+        let silent: Vec<(usize, usize)> = match call.action {
             // These actions are frequent, or are meant to let the kernel answer.
             Action::Report(_)
             | Action::Ping(..)
             | Action::Probe(..)
             | Action::UninstallFence(Some(_)) => Vec::new(),
-            _ => (0..process.guard.vips().len())
-                .filter(|vip| !machine.kernel.answers(*vip))
+            _ => process
+                .addresses_of(0..process.guard.vips().len())
+                .filter(|(_, address)| !machine.kernel.answers(*address))
                 .collect(),
         };
         // A renewal lets the kernel answer only if it replaces rules that the kernel has refused to
@@ -391,13 +418,13 @@ impl World {
             let refused = self.lease(index, process, leases);
             process.guard.handle(guard::Event::Renewed(refused), local);
         }
-        for vip in silent {
+        for (vip, address) in silent {
             let machine = &mut self.machines[index];
-            if !machine.kernel.answers(vip) {
+            if !machine.kernel.answers(address) {
                 continue;
             }
             self.trace.note(now, || {
-                format!("n{} kernel: answers for vip{}", index + 1, vip + 1)
+                format!("n{} kernel: answers for address {}", index + 1, address + 1)
             });
             // The fence makes a late address harmless. Only a late change of the fence itself, or
             // of the rules, breaks A4.
@@ -409,7 +436,7 @@ impl World {
             // A guard that is delayed for longer than its rules last can't rely on them.
             if now.since(process.idle_at) < self.timing.rule_lifetime() * 4 / 5 {
                 let is_ordered = call.decided_at < process.ordered_until[vip];
-                let lacks_fence = process.has_fence && !machine.kernel.has(vip, Entry::Fenced);
+                let lacks_fence = process.has_fence && !machine.kernel.has(address, Entry::Fenced);
                 self.invariants
                     .check_first_answer(now, index, is_ordered, lacks_fence);
             }
@@ -466,16 +493,29 @@ impl World {
                         hint: String::new(),
                     });
                 }
-                for vip in vips {
-                    kernel.set(vip, Entry::Address, None, now);
+                for (_, address) in process.addresses_of(vips) {
+                    kernel.set(address, Entry::Address, None, now);
                 }
-                for vip in all.clone().filter(|vip| !kernel.has(*vip, Entry::Address)) {
-                    process
-                        .guard
-                        .handle(guard::Event::AddressMissing(vip), local);
+                for (vip, addresses) in process.addresses.iter().enumerate() {
+                    if !addresses
+                        .iter()
+                        .any(|address| kernel.has(*address, Entry::Address))
+                    {
+                        process
+                            .guard
+                            .handle(guard::Event::AddressMissing(vip), local);
+                    }
                 }
                 let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
-                ended.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
+                for (_, address) in process.addresses_of(ended) {
+                    kernel.set(address, Entry::LoopbackAddress, None, now);
+                }
+                // A reload can have removed the further address from the configuration.
+                let extra = self.common.vips;
+                if !process.addresses.iter().any(|all| all.contains(&extra)) {
+                    kernel.set(extra, Entry::Address, None, now);
+                    kernel.set(extra, Entry::LoopbackAddress, None, now);
+                }
             }
             Action::AddAddresses(vips) => {
                 let refused = self.lease(index, process, &process.entries(&vips));
@@ -499,26 +539,28 @@ impl World {
                 self.open_fence(index, process, vips, decided_at)
             }
             Action::ExtendFence(vips) if process.has_fence => {
-                for vip in vips {
+                for (vip, address) in process.addresses_of(vips) {
                     let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
                     let end = open_for
                         .filter(|time| !time.is_zero())
                         .map(|time| local + time);
-                    kernel.set(vip, Entry::FenceExtension, end, now);
+                    kernel.set(address, Entry::FenceExtension, end, now);
                 }
             }
             Action::CloseFence(vips) if process.has_fence => {
-                for vip in vips {
-                    kernel.set_fence(vip, None, now);
+                for (_, address) in process.addresses_of(vips) {
+                    kernel.set_fence(address, None, now);
                 }
             }
             Action::RemoveFence(vips) => {
-                for vip in vips {
-                    kernel.set(vip, Entry::Fenced, None, now);
+                for (_, address) in process.addresses_of(vips) {
+                    kernel.set(address, Entry::Fenced, None, now);
                 }
             }
             Action::UninstallFence(blocked) => {
-                all.for_each(|vip| kernel.set(vip, Entry::Fenced, None, now));
+                process
+                    .addresses_of(all)
+                    .for_each(|(_, address)| kernel.set(address, Entry::Fenced, None, now));
                 process.has_fence = false;
                 if blocked.is_some() {
                     // The fence has silenced the VIP until now, so another node may have it.
@@ -527,18 +569,20 @@ impl World {
                 }
             }
 
-            Action::Announce(vips) => vips
-                .into_iter()
-                .for_each(|(vip, _)| self.announce(index, vip)),
+            Action::Announce(vips) => process
+                .addresses_of(vips.into_iter().map(|(vip, _)| vip))
+                .for_each(|(_, address)| self.announce(index, address)),
             Action::ReadAnswers => process.read_packets(local),
-            // The first address stands for all addresses of the VIP.
+            // The first range stands for all addresses of the VIP.
             Action::Probe(vip, range, target) if range.start == 0 && self.machines[index].link => {
                 self.traffic.broadcasts += usize::from(target.is_broadcast);
                 for to in (0..self.machines.len()).filter(|to| *to != index) {
                     for _ in 0..usize::from(target.is_broadcast)
                         + usize::from(target.mac == Some(mac(to)))
                     {
-                        self.send_arp(index, to, vip, Arp::Request);
+                        for address in &process.addresses[vip] {
+                            self.send_arp(index, to, *address, Arp::Request);
+                        }
                     }
                 }
             }
@@ -577,14 +621,14 @@ impl World {
     ) {
         let local = self.local(index);
         let kernel = &mut self.machines[index].kernel;
-        for vip in vips {
+        for (vip, address) in process.addresses_of(vips) {
             let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
             let open_until = open_for
                 .filter(|time| !time.is_zero())
                 .map(|time| local + time);
-            kernel.set_fence(vip, open_until, self.now);
+            kernel.set_fence(address, open_until, self.now);
             kernel.set(
-                vip,
+                address,
                 Entry::Fenced,
                 open_for.map(|_| local + self.timing.rule_lifetime()),
                 self.now,
@@ -615,9 +659,15 @@ impl World {
         }
         let local = self.local(index);
         for (vip, entry) in leases {
-            self.machines[index]
-                .kernel
-                .lease(*vip, *entry, local, self.now, &mut self.random);
+            for address in &process.addresses[*vip] {
+                self.machines[index].kernel.lease(
+                    *address,
+                    *entry,
+                    local,
+                    self.now,
+                    &mut self.random,
+                );
+            }
         }
         Vec::new()
     }
@@ -630,8 +680,13 @@ impl World {
         entry: Entry,
     ) {
         if !self.refuses(index, process, Request::RemoveAddress) {
-            vips.drain(..)
-                .for_each(|vip| self.machines[index].kernel.set(vip, entry, None, self.now));
+            process
+                .addresses_of(vips.drain(..))
+                .for_each(|(_, address)| {
+                    self.machines[index]
+                        .kernel
+                        .set(address, entry, None, self.now)
+                });
         }
         process
             .guard
@@ -655,14 +710,17 @@ impl World {
             .iter()
             .filter(|(_, entry)| process.has_fence && *entry == Entry::Address)
         {
-            kernel.set(
-                *vip,
-                Entry::Fenced,
-                Some(local + self.timing.rule_lifetime()),
-                now,
-            );
+            let addresses = &process.addresses[*vip];
+            for address in addresses {
+                kernel.set(
+                    *address,
+                    Entry::Fenced,
+                    Some(local + self.timing.rule_lifetime()),
+                    now,
+                );
+            }
             process.guard.handle(
-                guard::Event::FenceChecked(*vip, kernel.is_fence_open(*vip)),
+                guard::Event::FenceChecked(*vip, kernel.is_fence_open(addresses[0])),
                 local,
             );
         }
@@ -690,9 +748,10 @@ impl World {
             return process.guard.handle(guard::Event::MoveRulesRefused, local);
         }
         process.move_rules = process.needed_move_rules().collect();
-        for (vip, (is_hidden, _)) in process.move_rules.iter().enumerate() {
+        for (vip, address) in process.addresses_of(0..process.move_rules.len()) {
+            let (is_hidden, _) = process.move_rules[vip];
             self.machines[index].kernel.set(
-                vip,
+                address,
                 Entry::Hidden,
                 is_hidden.then(|| local + self.timing.rule_lifetime()),
                 self.now,
@@ -717,9 +776,12 @@ impl World {
                     mac: mac(index),
                     knows_subnet: true,
                 };
-                process.reports.push(Report::Vip(vip_id(vip), report));
+                process
+                    .reports
+                    .push(Report::Vip(process.guard.vips()[vip].config.id, report));
             }
-            if machine.link && !machine.kernel.has(vip, Entry::Address) {
+            let is_missing = |address: &usize| !machine.kernel.has(*address, Entry::Address);
+            if machine.link && process.addresses[vip].iter().any(is_missing) {
                 process
                     .guard
                     .handle(guard::Event::AddressMissing(vip), local);

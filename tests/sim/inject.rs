@@ -9,7 +9,7 @@ use chinthe_core::{Input, Override, Voters};
 use crate::actions::CHANNEL_DELAY;
 use crate::faults::{Fault, OperatorCommand, Stall};
 use crate::kernel::{Entry, Request};
-use crate::machine::{Machine, PathFaults, backend_address, backend_id, member, vip_id};
+use crate::machine::{Addresses, Machine, PathFaults, backend_address, backend_id, member, vip_id};
 use crate::network::Quality;
 use crate::world::{Event, World};
 
@@ -98,7 +98,7 @@ impl World {
             Fault::RemoveAddresses(machine) => {
                 if self.machines[*machine].runs() {
                     let kernel = &mut self.machines[*machine].kernel;
-                    (0..self.common.vips)
+                    (0..=self.common.vips)
                         .for_each(|vip| kernel.set(vip, Entry::Address, None, now));
                     self.report_interface_change(*machine);
                 }
@@ -121,6 +121,9 @@ impl World {
             }
             Fault::Reload(machine) => self.reload(*machine),
             Fault::ChangeVoters { machine, voters } => self.change_voters(*machine, voters),
+            Fault::ChangeAddresses { machine, addresses } => {
+                self.change_addresses(*machine, *addresses)
+            }
             Fault::Upgrade(machine) => self.upgrade(*machine),
             Fault::Paths { machine, faults } => self.set_path_faults(*machine, *faults),
         }
@@ -158,6 +161,11 @@ impl World {
                 self.start(machine);
             }
         }
+        let addresses = Addresses {
+            is_renamed: false,
+            ..self.machines[0].addresses
+        };
+        (0..self.machines.len()).for_each(|machine| self.change_addresses(machine, addresses));
         // All machines become voters again, at the same moment. That needs no steps.
         for machine in 0..self.machines.len() {
             if self.machines[machine].voters.take().is_some() {
@@ -165,6 +173,17 @@ impl World {
             }
         }
         self.check_invariants();
+    }
+
+    fn change_addresses(&mut self, index: usize, addresses: Addresses) {
+        let machine = &mut self.machines[index];
+        let is_paused = machine.daemon.is_some() && !machine.daemon_runs();
+        if !is_paused && std::mem::replace(&mut machine.addresses, addresses) != addresses {
+            // Two holders of an address see their conflict only if they have it in the same VIP.
+            self.network.healed_at = self.now;
+            self.reload(index);
+            self.report_neighbours(index);
+        }
     }
 
     fn change_voters(&mut self, index: usize, voters: &Voters) {

@@ -229,7 +229,7 @@ impl Invariants {
     /// `vips` has one bit for each VIP for which several kernels answer.
     fn check_doubles(&mut self, world: &World, vips: u128) {
         let before = std::mem::take(&mut self.doubles);
-        for vip in (0..world.common.vips).filter(|vip| vips >> vip & 1 == 1) {
+        for vip in (0..=world.common.vips).filter(|vip| vips >> vip & 1 == 1) {
             let machines = world.machines.iter().enumerate();
             let answering = machines
                 .filter(|(_, machine)| machine.runs() && machine.kernel.answers(vip))
@@ -297,6 +297,7 @@ impl Invariants {
         let network = &world.network;
         let loses_nothing =
             network.quality.loss == 0 && network.quality.reordered == 0 && !network.drops_messages;
+        let has_same_vips = world.machines[a].addresses == world.machines[b].addresses;
         let working_since = |index: usize| {
             let machine = Some(&world.machines[index]).filter(|machine| machine.link)?;
             Some(
@@ -311,7 +312,7 @@ impl Invariants {
                 .max(working_since(a)?)
                 .max(working_since(b)?),
         )
-        .filter(|_| loses_nothing && network.connects(a, b))
+        .filter(|_| loses_nothing && has_same_vips && network.connects(a, b))
     }
 
     /// P3: the kernel of a daemon that is dead or hangs stops answering with the fence; without

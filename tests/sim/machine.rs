@@ -158,6 +158,18 @@ impl Node {
     }
 }
 
+/// How a configuration differs from the first one in the VIPs' addresses and names.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Addresses {
+    /// The VIP that has a further address. In the kernel, that address follows those of all VIPs.
+    pub(crate) extra_in: Option<usize>,
+    /// All VIPs have other ids.
+    pub(crate) is_renamed: bool,
+}
+
+/// What a new name adds to the id of a VIP.
+const RENAMED: u64 = 1000;
+
 /// One machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine {
@@ -168,6 +180,7 @@ pub(crate) struct Machine {
     pub(crate) file: (Node, u64),
     /// The voters in its configuration; `None` for all machines.
     pub(crate) voters: Option<Voters>,
+    pub(crate) addresses: Addresses,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) wall_clock_ahead: i64,
     pub(crate) clock: Clock,
@@ -217,6 +230,7 @@ impl Machine {
             config: 0,
             file: (node.clone(), 0),
             voters: None,
+            addresses: Addresses::default(),
             wall_clock_ahead: 0,
             clock,
             powered: true,
@@ -224,7 +238,7 @@ impl Machine {
             clock_stood_until: Time::ZERO,
             link: true,
             back_since: Time::ZERO,
-            kernel: Kernel::new(common.vips, common.timing()),
+            kernel: Kernel::new(common.vips + 1, common.timing()),
             delayed_until: Time::ZERO,
             answered_late_at: Time::ZERO,
             path_faults: PathFaults::default(),
@@ -392,10 +406,20 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
             })
             .collect(),
     });
+    let Addresses {
+        extra_in,
+        is_renamed,
+    } = machines[index].addresses;
+    let addresses_of = |vip: usize| {
+        let extra = (extra_in == Some(vip)).then_some(common.vips);
+        [vip].into_iter().chain(extra).map(vip_address).collect()
+    };
+    let digest =
+        config | extra_in.map_or(0, |vip| vip as u64 + 1) << 32 | u64::from(is_renamed) << 48;
     let vip = |vip: usize| VipSettings {
         drain_timeout: Duration::from_secs(3600),
-        id: vip_id(vip),
-        addresses: vec![vip_address(vip)],
+        id: VipId(vip_id(vip).0 + RENAMED * u64::from(is_renamed)),
+        addresses: addresses_of(vip),
         base_priority: if is_witness { 1 } else { node.base_priority },
         advertisement_interval: common.interval,
         name: vip_name(vip),
@@ -428,7 +452,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         } else {
             Duration::ZERO
         },
-        config: config.to_be_bytes(),
+        config: digest.to_be_bytes(),
         voters: common.majority.then_some(voters),
         hang_timeout: common.hang_timeout,
         witness: is_witness,
@@ -476,7 +500,7 @@ pub(crate) fn vip_id(vip: usize) -> VipId {
 }
 
 pub(crate) fn vip_index(vip: VipId) -> usize {
-    vip.0 as usize - 1
+    (vip.0 % RENAMED) as usize - 1
 }
 
 pub(crate) fn backend_address(backend: usize) -> SocketAddr {
@@ -505,6 +529,14 @@ pub(crate) fn address(index: usize) -> IpAddr {
 
 pub(crate) fn vip_address(vip: usize) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 77, 1, vip as u8))
+}
+
+/// The inverse of [`vip_address`].
+pub(crate) fn address_index(address: IpAddr) -> usize {
+    match address {
+        IpAddr::V4(address) => address.octets()[3].into(),
+        IpAddr::V6(_) => unreachable!("the simulation has only IPv4"),
+    }
 }
 
 pub(crate) fn mac(index: usize) -> Mac {

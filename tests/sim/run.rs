@@ -9,6 +9,7 @@ use chinthe_core::{Placement, ProbeMethod};
 
 use crate::converged::{converged, is_hand_back_delayed};
 use crate::faults::{CLOCK_DIFFERENCE, Fault, Faults};
+use crate::gaps::check_gap;
 use crate::machine::{Common, Listens, Node};
 use crate::random::Random;
 use crate::trace::Trace;
@@ -124,6 +125,12 @@ impl Scenario {
         if common.majority && random.below(4) == 0 {
             faults.add_rolling_restart(random, nodes.len());
         }
+        // Without a majority and a fence, only the probes protect an address that changes its VIP.
+        if common.majority && common.fenced && vips == Vips::Single && random.coin() {
+            common.vips = common.vips.max(2);
+            common.addresses = 1;
+            faults.add_changes_of_addresses(random, nodes.len(), common.vips);
+        }
         Self {
             seed,
             common,
@@ -209,8 +216,7 @@ pub(crate) fn run(seed: u64, vips: Vips, trace: Trace) -> Outcome {
         machine.wall_clock_ahead = *ahead;
     }
     world.attacker.begin();
-    // A spread VIP may move up to a second later than it could.
-    world.checks_skipped_vips = seed.is_multiple_of(10) && common.placement != Placement::Spread;
+    world.checks_skipped_vips = seed.is_multiple_of(10);
     let text = || {
         format!(
             "-- {common:?} {nodes:?} {:?} {:?}",
@@ -306,7 +312,8 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
             "{transitions} transitions after the cluster had converged"
         ));
     }
-    converged(world).map(|_holders| ())
+    converged(world)?;
+    check_gap(world, random)
 }
 
 /// Waits for as long as the cluster may need after the healing. Returns the holder of each VIP.

@@ -7,14 +7,15 @@
 //!   `client` are the rest.
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes
 //!   wrong, and `inject` lets it happen. `invariants` checks the promises of `src/core/PROTOCOL.md`
-//!   after every event, and `converged` the state at the end.
+//!   after every event, `converged` the state at the end, and `gaps` the time of one more takeover.
 //! * Faults at exact `steps` of an election: `scenarios` has named scripts, and `search` tries all
 //!   placements.
 //! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
-//!   `takeover` (how long it takes), `scale` (up to 64 nodes), `overload` (late daemons), `splits`
-//!   (partly broken networks), `paths` (holders that clients don't reach), `ring` (where packets
-//!   are passed on), `voters` (restarts with a majority), and `firewall` (nodes without
-//!   communication). `replication` adds forwarders and connections to a cluster.
+//!   `addresses` (reloads that move them), `takeover` (how long it takes), `scale` (up to 64
+//!   nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that
+//!   clients don't reach), `ring` (where packets are passed on), `voters` (restarts with a
+//!   majority), and `firewall` (nodes without communication). `replication` adds forwarders and
+//!   connections to a cluster.
 
 #![allow(
     clippy::print_stdout,
@@ -23,12 +24,14 @@
 )]
 
 mod actions;
+mod addresses;
 mod client;
 mod cluster;
 mod converged;
 mod daemon;
 mod faults;
 mod firewall;
+mod gaps;
 mod gossip;
 mod guard;
 mod inject;

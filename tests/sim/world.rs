@@ -8,7 +8,7 @@ use std::time::Duration;
 use chinthe_core::guard::{self, GuardVip, Inherited, Report};
 use chinthe_core::paths::Host;
 use chinthe_core::timing::Timing;
-use chinthe_core::{Core, Input, Message, ProbeMethod, Resignation, Time, VipId};
+use chinthe_core::{Core, Input, Message, ProbeMethod, Resignation, Time, VipId, VipInstance};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::client::{Client, Request};
@@ -19,7 +19,7 @@ use crate::guard::GuardProcess;
 use crate::invariants::Invariants;
 use crate::machine::{
     Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, check_id,
-    incarnation, mac, settings, vip_address, vip_id,
+    incarnation, mac, settings, vip_address,
 };
 use crate::network::Network;
 use crate::random::Random;
@@ -447,7 +447,7 @@ impl World {
 
     /// Each node can check the VIPs that it has itself.
     pub(crate) fn report_host(&mut self, index: usize) {
-        let sources = (0..self.common.vips)
+        let sources = (0..=self.common.vips)
             .map(|vip| (vip_address(vip), (address(index), false)))
             .collect();
         self.record(
@@ -474,22 +474,32 @@ impl World {
 
     /// The launcher kills an earlier guard that still runs.
     fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>, at: Time) {
-        let vip = |id: VipId| GuardVip {
-            id,
-            addresses: vec![address(index); self.common.addresses],
+        // The copies of the first address only cost the guard time.
+        let copies = self.common.addresses - 1;
+        let vip = |vip: &VipInstance| GuardVip {
+            id: vip.id(),
+            addresses: [
+                &vec![vip.addresses()[0]; copies],
+                vip.addresses(),
+                vip.added_addresses(),
+            ]
+            .concat(),
             subnets: Vec::new(),
             is_owner: false,
             interface: String::new(),
             is_routed: false,
-            inherited: holds.get(&id).copied().unwrap_or_default(),
+            inherited: holds.get(&vip.id()).copied().unwrap_or_default(),
         };
         // A witness does not need the VIPs' interfaces.
-        let count = if self.common.witness == Some(index) {
-            0
-        } else {
-            self.common.vips
-        };
-        let vips = (0..count).map(vip_id).map(vip).collect();
+        let is_witness = self.common.witness == Some(index);
+        let core = &self.daemon_mut(index).core;
+        let vips = core.guard_vips(
+            core.vips()
+                .iter()
+                .filter(|_| !is_witness)
+                .map(vip)
+                .collect(),
+        );
         let id = self.new_process();
         let local = self.machines[index].clock.local(at);
         self.machines[index].guard = Some(Box::new(GuardProcess::new(
@@ -673,7 +683,10 @@ impl World {
 
     fn receive_arp(&mut self, to: usize, from: usize, vip: usize, packet: Arp) {
         if let Some(client) = to.checked_sub(self.machines.len()) {
-            let client = &mut self.clients[client][vip];
+            // Clients don't use the further address.
+            let Some(client) = self.clients[client].get_mut(vip) else {
+                return;
+            };
             match packet {
                 Arp::Request => {}
                 Arp::Reply => client.receive_reply(from, self.now),
@@ -702,7 +715,7 @@ impl World {
             } else {
                 guard::Event::Claimed
             };
-            guard.receive(vip, event(vip, mac(from)));
+            guard.receive(vip, |vip| event(vip, mac(from)));
             self.run_guard(to);
         }
     }
