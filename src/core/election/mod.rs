@@ -506,14 +506,16 @@ impl Election {
         }
     }
 
-    /// The state for an advertisement: `Active` only while the kernel answers.
+    /// The state for an advertisement: `Active` only while the kernel answers. After an expired
+    /// hold the node is no candidate until it has resigned: that resignation would make a holder
+    /// take back the VIP that it has just handed to this node.
     pub(crate) fn advertised_state(&self, now: Time) -> VipState {
         match self.state {
-            Holding { until, .. } if now >= until => VipState::Backup,
+            Holding { until, .. } if now >= until => VipState::Initialize,
             Releasing {
                 cause: Cause::HoldExpired | Cause::NoMajority,
                 ..
-            } => VipState::Backup,
+            } => VipState::Initialize,
             _ => self.public_state(),
         }
     }
