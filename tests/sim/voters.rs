@@ -29,15 +29,17 @@ fn core(world: &World, index: usize) -> Option<&Core> {
 fn run_without_gap(world: &mut World, is_done: impl Fn(&World) -> bool) {
     let limit = world.now + Duration::from_secs(10);
     let mut answered_at = world.now;
-    while !is_done(world) || answered_at < world.now {
+    loop {
         world.run_to(world.now + STEP);
         if world.machines.iter().any(|machine| machine.answers(0)) {
             answered_at = world.now;
         }
         assert!(world.now.since(answered_at) <= HAND_OVER, "no holder");
         assert!(world.now < limit, "the condition stays false");
+        if answered_at == world.now && is_done(world) {
+            return assert_eq!(world.invariants.violations, []);
+        }
     }
-    assert_eq!(world.invariants.violations, []);
 }
 
 fn stop(world: &mut World, index: usize) {
