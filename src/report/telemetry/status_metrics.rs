@@ -45,7 +45,7 @@ fn add_node(families: &mut Families<'_>, status: &Status) {
         "Role of this node: a member can hold VIPs, a witness only votes; always 1.",
     );
     families.add("chinthe_ready", &[], status.ready,
-        "Whether this node can serve: it listens, has checked all backends and has received its peers' state.");
+        "Whether this node can serve: it listens, has checked all backends and has received its peers' state. With a majority it also votes.");
     for &state in AdminState::VARIANTS {
         families.add(
             "chinthe_node_admin_state",
