@@ -223,7 +223,6 @@ fn check_features(case: &Case) -> Vec<Finding> {
     let check = |feature: &KernelFeature| {
         Ok(match (feature.probe)()? {
             true => Finding::ok(format!("the kernel has {}", feature.name)),
-            false if feature.only_saves_cpu => Finding::ok(feature.lack()),
             false => Finding::warning(feature.lack(), feature.hint()),
         })
     };

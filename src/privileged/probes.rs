@@ -1,12 +1,10 @@
 //! Probes for features of `nf_tables`. They change no rule, and fail without `CAP_NET_ADMIN`. Any
 //! other error counts as a missing feature.
 
-use std::collections::BTreeSet;
 use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::forwarding::has_safe_flowtables;
 use crate::guard::ring;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
@@ -32,17 +30,6 @@ pub fn has_ring_expressions() -> io::Result<bool> {
 /// Whether a table can have an owner, as the spare tables do.
 pub fn has_table_owners() -> io::Result<bool> {
     accepts(|name| Batch::rewrite(Family::Inet, &name.spare(), ""))
-}
-
-/// Whether the kernel has flowtables that the forwarder uses.
-pub fn has_flowtables() -> io::Result<bool> {
-    // This also loads conntrack, whose settings the second condition reads.
-    let is_accepted = accepts(|name| {
-        let mut table = Batch::rewrite(Family::Inet, name, "");
-        table.add_flowtable("trial", &BTreeSet::new());
-        table
-    })?;
-    Ok(is_accepted && has_safe_flowtables())
 }
 
 fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {

@@ -45,7 +45,6 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-pub(crate) use self::settings::has_safe_flowtables;
 pub use self::settings::{conntrack_setting, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 

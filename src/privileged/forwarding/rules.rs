@@ -11,7 +11,7 @@ use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
 use crate::netlink::{adopt_socket, open_socket, port, request};
 
 use super::protocol::{DesiredState, Missing};
-use super::settings::{has_safe_flowtables, missing_setting};
+use super::settings::missing_setting;
 use super::table::{self, FAMILY};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to
@@ -30,9 +30,6 @@ pub(super) struct Rules {
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
     is_spare_due: bool,
-    /// The flowtable is added at the next check and not with the rules, because the kernel may have
-    /// to load modules for it.
-    is_flowtable_due: bool,
     check_at: Instant,
     pub(super) are_installed: bool,
     /// Why the kernel does not forward; `None` if it does.
@@ -48,7 +45,6 @@ impl Rules {
             changes: watch_changes()?,
             spare_owner: None,
             is_spare_due: false,
-            is_flowtable_due: false,
             check_at: Instant::now(),
             are_installed: false,
             missing: Some(Missing::starting()),
@@ -64,7 +60,6 @@ impl Rules {
         let installed = write(desired, &self.requests, &table_name(desired));
         self.install_spare(desired);
         self.are_installed = installed.is_ok();
-        self.is_flowtable_due = self.are_installed;
         self.check_settings(desired);
         if let Err(error) = installed {
             let hint =
@@ -90,7 +85,6 @@ impl Rules {
             self.install(desired);
         } else if is_due {
             self.check_settings(desired);
-            self.install_flowtable(desired);
         }
         if self.is_spare_due {
             self.install_spare(desired);
@@ -120,14 +114,6 @@ impl Rules {
         let installed = write(desired, owner, &table_name(desired).spare());
         self.is_spare_due =
             installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    }
-
-    fn install_flowtable(&mut self, desired: &DesiredState) {
-        if std::mem::take(&mut self.is_flowtable_due) && has_safe_flowtables() {
-            // If the kernel refuses this, it forwards all packets in the ordinary way.
-            let flowtable = table::add_flowtable(&table_name(desired), &desired.interfaces);
-            let _ = request(&self.requests, &flowtable.encode());
-        }
     }
 
     fn check_settings(&mut self, desired: &DesiredState) {

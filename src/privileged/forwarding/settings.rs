@@ -69,12 +69,6 @@ pub fn conntrack_setting(name: &str) -> Option<u64> {
         .ok()
 }
 
-/// Whether a connection that leaves a flowtable gets its usual timeout back. Before Linux 5.14,
-/// which added this setting, it got two minutes.
-pub(crate) fn has_safe_flowtables() -> bool {
-    conntrack_setting("nf_flowtable_tcp_timeout").is_some()
-}
-
 /// The addresses of this host's interfaces; none if they can't be read.
 pub(super) fn own_addresses() -> BTreeSet<IpAddr> {
     let addresses = getifaddrs()

@@ -30,8 +30,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING,
-    PREROUTING, TYPE_PORT, TableName, element, pair,
+    Batch, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING, PREROUTING,
+    TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
 use crate::netlink::{Attributes, Version, octets};
@@ -85,16 +85,8 @@ const FIRST_NAT: i32 = -199;
 /// After conntrack, and before the host's firewall.
 const AFTER_CONNTRACK: i32 = -150;
 
-/// After the host's firewall, whose drops have to count.
-const AFTER_FIREWALL: i32 = 1000;
-
 /// So many routers can be between two nodes.
 const MAX_HOPS: u8 = 7;
-
-const FLOWTABLE: &str = "busy";
-/// One packet of so many adds its connection to the flowtable. For a short connection that would
-/// cost more than it saves.
-const PACKETS_PER_OFFLOAD: u32 = 101;
 
 /// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows
 /// the rules.
@@ -175,32 +167,6 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     }
     for frontend in frontends {
         add_frontend(&mut batch, frontend);
-    }
-    batch
-}
-
-/// Lets the packets of busy connections skip routing and rules, if they arrive on one of these
-/// interfaces.
-pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) -> Batch {
-    let mut batch = Batch::new(FAMILY, table);
-    batch.add_flowtable(FLOWTABLE, interfaces);
-    batch.add_filter_chain(
-        "offload",
-        FORWARD,
-        AFTER_FIREWALL,
-        "busy connections that the firewall has accepted",
-    );
-    for version in Version::ALL {
-        let connection = with_dnat(version, tcp_packet(version));
-        let sample = connection
-            .load_next(PACKETS_PER_OFFLOAD)
-            .has_none(&u32::MAX.to_ne_bytes());
-        batch.add_rule(
-            "offload",
-            &sample
-                .offload(FLOWTABLE)
-                .because("a sample: too costly for short connections"),
-        );
     }
     batch
 }

@@ -186,17 +186,12 @@ pub(crate) enum Operation {
     /// Add elements to a set. Existing ones stay as they are.
     AddElements = 12,
     RemoveElements = 14,
-    AddFlowtable = 22,
 }
 
 impl Operation {
     const fn flags(self) -> u16 {
         match self {
-            Self::AddTable
-            | Self::AddChain
-            | Self::AddSet
-            | Self::AddElements
-            | Self::AddFlowtable => NLM_F_CREATE,
+            Self::AddTable | Self::AddChain | Self::AddSet | Self::AddElements => NLM_F_CREATE,
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
             Self::RemoveTable | Self::RemoveRules | Self::RemoveElements => 0,
         }
@@ -301,20 +296,6 @@ impl Batch {
         Attributes::new()
             .number(NFTA_HOOK_HOOKNUM, hook)
             .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned())
-    }
-
-    /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below
-    /// 100 come before it.
-    pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
-        let hook = Attributes::of(&[
-            (NFTA_FLOWTABLE_HOOK_NUM, INGRESS),
-            (NFTA_FLOWTABLE_HOOK_PRIORITY, 100),
-        ]);
-        let hook = hook.nested(NFTA_FLOWTABLE_HOOK_DEVS, &devices(interfaces));
-        let flowtable = Attributes::new()
-            .name(NFTA_FLOWTABLE_NAME, name)
-            .nested(NFTA_FLOWTABLE_HOOK, &hook);
-        self.add(Operation::AddFlowtable, &flowtable);
     }
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and

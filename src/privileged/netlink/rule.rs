@@ -471,14 +471,6 @@ impl Rule {
         self.expression("notrack", &Attributes::new())
     }
 
-    /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
-    pub(crate) fn offload(self, flowtable: &str) -> Self {
-        self.expression(
-            "flow_offload",
-            &Attributes::new().name(NFTA_FLOW_TABLE_NAME, flowtable),
-        )
-    }
-
     /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
     pub(crate) fn load_next(self, count: u32) -> Self {
         self.load_counter(0, count)

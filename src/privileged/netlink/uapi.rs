@@ -48,15 +48,6 @@ pub(crate) const NFTA_FIB_DREG: u16 = 1;
 pub(crate) const NFTA_FIB_RESULT: u16 = 2;
 pub(crate) const NFTA_FIB_FLAGS: u16 = 3;
 
-pub(crate) const NFTA_FLOW_TABLE_NAME: u16 = 1;
-
-pub(crate) const NFTA_FLOWTABLE_NAME: u16 = 2;
-pub(crate) const NFTA_FLOWTABLE_HOOK: u16 = 3;
-
-pub(crate) const NFTA_FLOWTABLE_HOOK_NUM: u16 = 1;
-pub(crate) const NFTA_FLOWTABLE_HOOK_PRIORITY: u16 = 2;
-pub(crate) const NFTA_FLOWTABLE_HOOK_DEVS: u16 = 3;
-
 pub(crate) const NFTA_FWD_SREG_DEV: u16 = 1;
 
 pub(crate) const NFTA_HASH_SREG: u16 = 1;

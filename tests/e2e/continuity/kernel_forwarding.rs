@@ -28,7 +28,7 @@ pub(super) const TESTS: &[Test] = &[
         .heavy()
         .within(Duration::from_secs(600)),
     test_fn!(a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_drops),
-    test_fn!(busy_connections_use_a_flowtable_and_continue_on_another_node),
+    test_fn!(busy_connections_continue_through_two_moves_and_a_power_off),
     test_fn!(a_drained_backend_gets_no_reset_for_a_connection_without_a_copy),
     test_fn!(new_connections_get_the_backends_in_turn),
     test_fn!(a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs),
@@ -278,38 +278,15 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
     Ok(())
 }
 
-fn busy_connections_use_a_flowtable_and_continue_on_another_node(sandbox: Sandbox) -> Outcome {
+fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
     scene.client.finish();
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
-    let doctor = ha1
-        .command()
-        .args(["doctor", "--node", "ha1", "--config"])
-        .arg(ha1.config())
-        .succeed()?;
-    let trial = "table inet trial { flowtable trial { hook ingress priority 0; }; }";
-    if !ha1
-        .machine()
-        .command("nft")
-        .args(["--check", trial])
-        .exit_with(&[0, 1])?
-        .is_empty()
-    {
-        assert!(doctor.contains("the kernel lacks flowtables"), "{doctor}");
-        println!("skipped: this kernel has no flowtables");
-        return Ok(());
-    }
-    assert!(doctor.contains("the kernel has flowtables"), "{doctor}");
-    if !is_installed("conntrack", "conntrack") {
-        return Ok(());
-    }
     let mut sessions = SessionProcess::start(lab, 30)?;
     for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
-        lab.wait_for("connections in the flowtable", PATIENCE, || {
-            count_entries(holder, "OFFLOAD") > 2
-        })?;
+        sessions.await_progress()?;
         holder.command().args(["move", "vi_1", next]).succeed()?;
         lab.wait_for("the move", PATIENCE, || {
             scene.arp_monitor.holder().as_deref() == Some(next)

@@ -5,7 +5,6 @@ use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, SESSIONS_PORT, Sandbox};
 use rustix::process::{Signal, geteuid, kill_process};
@@ -18,7 +17,6 @@ use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
-    test_fn!(a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours),
     test_fn!(a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners),
     test_fn!(outside the_script_survive_keeps_all_connections_and_names_a_missing_fence),
     test_fn!(outside without_root_the_script_scale_names_what_the_kernel_forbids),
@@ -28,7 +26,6 @@ const EGRESS_HOOK: &str =
     "table netdev t { chain c { type filter hook egress device lo priority 0; }; }";
 const TABLE_OWNER: &str = "table inet t { flags owner; }";
 const RING: &str = "table ip t { chain c { tcp dport 1 socket transparent 1 tproxy to :1; fib daddr type local ip ttl set 9 dup to 192.0.2.1; }; }";
-const FLOWTABLE: &str = "table inet t { flowtable f { hook ingress priority 0; }; }";
 
 /// Whether the kernel accepts these rules from nft(8), in a network namespace of their own.
 fn accepts(rules: &str) -> Result<bool, Box<dyn Error>> {
@@ -37,16 +34,6 @@ fn accepts(rules: &str) -> Result<bool, Box<dyn Error>> {
     nft.args((!geteuid().is_root()).then_some("--map-root-user"));
     nft.args(["--net", "nft", "--check", rules]);
     Ok(nft.exit_with(&[0, 1])?.is_empty())
-}
-
-/// Whether the kernel has flowtables, and is new enough to keep a connection that leaves one.
-fn has_safe_flowtables() -> Result<bool, Box<dyn Error>> {
-    let release = Command::new("uname").arg("-r").succeed()?;
-    let version: Vec<u32> = release
-        .split('.')
-        .map_while(|number| number.parse().ok())
-        .collect();
-    Ok(accepts(FLOWTABLE)? && version >= vec![5, 14])
 }
 
 fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: Sandbox) -> Outcome {
@@ -79,7 +66,6 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
             accepts(RING)?,
             "a planned move ends",
         ),
-        ("flowtables", has_safe_flowtables()?, "more CPU time"),
     ] {
         assert_eq!(
             doctor.contains(&format!("the kernel has {feature}")),
@@ -115,56 +101,6 @@ fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
 fn echo(mut stream: &TcpStream) -> io::Result<()> {
     stream.write_all(&[0; 4])?;
     stream.read_exact(&mut [0; 4])
-}
-
-fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(
-    sandbox: Sandbox,
-) -> Outcome {
-    if !is_installed("conntrack", "conntrack") {
-        return Ok(());
-    }
-    let (scene, stream) = connect(sandbox)?;
-    let lab = &scene.lab;
-    let ha1 = scene.lab.machine("ha1")?;
-    let port = stream.local_addr()?.port().to_string();
-    let entry = || {
-        let filter = [
-            "--dump",
-            "--proto",
-            "tcp",
-            "--sport",
-            &port,
-            "--dport",
-            &SESSIONS_PORT.to_string(),
-        ];
-        ha1.command("conntrack")
-            .args(filter)
-            .succeed()
-            .expect("conntrack works")
-    };
-    // Every 101st packet adds its connection to the flowtable.
-    let keep_busy = || (0..110).try_for_each(|_| echo(&stream));
-    if has_safe_flowtables()? {
-        host::set(ha1, "netfilter/nf_flowtable_tcp_timeout", "1")?;
-        lab.wait_for("the flowtable", PATIENCE, || {
-            keep_busy().is_ok() && entry().contains("OFFLOAD")
-        })?;
-    }
-    keep_busy()?;
-    // Without that setting, a flowtable keeps an idle connection for 30 s.
-    lab.wait_for(
-        "the connection to rest",
-        PATIENCE + Duration::from_secs(30),
-        || !entry().contains("OFFLOAD"),
-    )?;
-    // The kernel keeps the timeout of an entry in a flowtable between half a day and a day, unless
-    // it was longer. Until the client's delayed ACK of the last reply arrives, the timeout is five
-    // minutes.
-    let seconds_left = || entry().split_whitespace().nth(2)?.parse::<u32>().ok();
-    let result = lab.wait_for("a timeout of hours", PATIENCE, || {
-        seconds_left() > Some(11 * 3600)
-    });
-    Ok(result.inspect_err(|_| eprintln!("{}", entry()))?)
 }
 
 fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners(

@@ -70,9 +70,7 @@ fn normalize(table: &str) -> String {
     if table.contains("_spare ") {
         blocks.truncate(1);
     }
-    // Not all kernels have flowtables. The order of the sets depends on earlier states of the
-    // table.
-    blocks.retain(|block| !block.contains("flowtable") && !block.contains("flow add"));
+    // The order of the sets depends on earlier states of the table.
     blocks[1..].sort_by_key(|block| {
         if block.starts_with("\tchain") {
             (1, String::new())
