@@ -204,7 +204,9 @@ impl Cluster {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
                 KernelChange::Remove(key) => kernel.remove(&key),
-                KernelChange::AcceptAnySequence(_) | KernelChange::Renew(_) => None,
+                KernelChange::AcceptAnySequence(_)
+                | KernelChange::Renew(_)
+                | KernelChange::Expire(_) => None,
             };
         }
         for (to, message) in replica.due_messages(now) {

@@ -3,7 +3,7 @@
 //! The constants have the names and values of the kernel's `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_s
 
 use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes,
-    message, messages, number, octets, open_socket, port, read_events, request,
+    ip_address, message, messages, number, octets, open_socket, port, read_events, request,
 };
 use chinthe_config::Transport;
 
 use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
 use super::settings::conntrack_setting;
-use super::table::{CLIENT_ENDED, ENDED, PICKED_UP};
+use super::table::{CLIENT_ENDED, ENDED};
 
 /// The kinds of messages, with `NFNL_SUBSYS_CTNETLINK` in the upper byte.
 const IPCTNL_MSG_CT_NEW: u16 = 0x100;
@@ -84,6 +84,9 @@ const EVENT_COUNT: (u64, u64) = (50_000, 400_000);
 pub(super) const MAX_CHANGES: usize = 200;
 /// How long the kernel keeps the entry of a silent connection, as it does by default.
 pub(super) const LIFETIME: Duration = Duration::from_secs(432_000);
+
+/// How long the kernel keeps the entry of a closed connection, as it does by default.
+const TIME_WAIT: Duration = Duration::from_secs(120);
 
 /// The connection to the kernel's conntrack table.
 pub(super) struct Conntrack {
@@ -184,10 +187,12 @@ impl Conntrack {
         &mut self,
         is_selected: impl Fn(&Connection) -> bool,
     ) -> io::Result<bool> {
-        let mut ended = self.dump_marked(ENDED, ENDED)?;
+        let mut ended = self.dump_marked(CLIENT_ENDED, CLIENT_ENDED)?;
         ended.retain(|body| {
             let entry = ConntrackEntry::read(body).and_then(|entry| entry.forwarded());
-            entry.is_some_and(|entry| is_selected(&entry.connection))
+            entry.is_some_and(|entry| {
+                entry.state == EntryState::Ended && is_selected(&entry.connection)
+            })
         });
         self.removals = ended
             .iter()
@@ -234,7 +239,7 @@ pub enum EntryState {
     Opening,
     /// The connection is established.
     Open,
-    /// Both sides have ended it.
+    /// Both sides have ended it, or conntrack has accepted a reset.
     Ended,
     /// The kernel has removed the entry by itself.
     Expired,
@@ -255,8 +260,6 @@ pub(super) struct ConntrackEntry {
     pub(super) state: EntryState,
     /// The destination has sent a packet.
     pub(super) is_replied: bool,
-    /// Mid-stream pickup: the first packet that the kernel saw was no SYN.
-    pub(super) is_picked_up: bool,
     /// One side has ended its direction, and the other one has acknowledged that. Only dumps have
     /// this.
     pub(super) is_half_closed: bool,
@@ -294,7 +297,8 @@ impl ConntrackEntry {
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
         let status = number(entry, CTA_STATUS).unwrap_or(0);
         let mark = number(entry, CTA_MARK).unwrap_or(0);
-        let state = if mark & ENDED == ENDED {
+        // A client's reset may be forged, so it counts only if conntrack has accepted it.
+        let state = if mark & ENDED == ENDED || tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE) {
             EntryState::Ended
         } else if status & IPS_ASSURED != 0 {
             EntryState::Open
@@ -307,7 +311,6 @@ impl ConntrackEntry {
             source,
             state,
             is_replied: status & IPS_SEEN_REPLY != 0,
-            is_picked_up: mark & PICKED_UP != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
             time_left: number(entry, CTA_TIMEOUT)
                 .map(|seconds| Duration::from_secs(seconds.into())),
@@ -352,17 +355,11 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
     let ports = attributes(tuple, CTA_TUPLE_PROTO).next()?;
     attributes(ports, CTA_PROTO_NUM).find(|number| *number == [Transport::Tcp.number()])?;
     let end = |ipv4, ipv6, port| {
-        let ipv4 = attributes(addresses, ipv4)
-            .next()
-            .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok());
-        let ipv6 = attributes(addresses, ipv6)
-            .next()
-            .and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
+        let address = attributes(addresses, ipv4)
+            .chain(attributes(addresses, ipv6))
+            .next()?;
         let port = u16::from_be_bytes(attributes(ports, port).next()?.try_into().ok()?);
-        Some(SocketAddr::new(
-            ipv4.map(IpAddr::from).or(ipv6.map(IpAddr::from))?,
-            port,
-        ))
+        Some(SocketAddr::new(ip_address(address)?, port))
     };
     let source = end(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?;
     Some((
@@ -394,16 +391,20 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     for (index, change) in changes.iter().enumerate() {
         let Key { client, frontend } = change.key();
         let key = tuple(CTA_TUPLE_ORIG, client, frontend);
-        let renewed = |key: Attributes| key.number(CTA_TIMEOUT, LIFETIME.as_secs() as u32);
-        let any_sequence = |key: Attributes| key.append(&liberal(Attributes::new()));
+        let lasting = |time: Duration| key.clone().number(CTA_TIMEOUT, time.as_secs() as u32);
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => (
                 IPCTNL_MSG_CT_NEW,
                 NLM_F_CREATE | NLM_F_EXCL,
-                established(renewed(key), connection),
+                established(lasting(LIFETIME), connection),
             ),
-            KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
-            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
+            KernelChange::AcceptAnySequence(_) => (
+                IPCTNL_MSG_CT_NEW,
+                0,
+                lasting(LIFETIME).append(&liberal(Attributes::new())),
+            ),
+            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, lasting(LIFETIME)),
+            KernelChange::Expire(_) => (IPCTNL_MSG_CT_NEW, 0, lasting(TIME_WAIT)),
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() {
@@ -493,7 +494,6 @@ impl ConntrackEntry {
             source: connection.reply_key().frontend,
             state: EntryState::Open,
             is_replied: true,
-            is_picked_up: false,
             is_half_closed: false,
             time_left: Some(LIFETIME),
         }

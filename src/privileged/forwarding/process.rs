@@ -76,7 +76,15 @@ impl ForwarderProcess {
                 return self.clean_up_after_lease();
             }
             self.read_events()?;
-            self.rules.maintain(&self.reconciler.desired);
+            let reconciler = &self.reconciler;
+            if self.rules.maintain(&reconciler.desired)
+                && reconciler.knows_all_connections(Instant::now())
+            {
+                // Fails while the table is missing. The clients send their packets again.
+                let _ = self
+                    .rules
+                    .reset_lost(&reconciler.desired, |key| reconciler.is_lost(key));
+            }
             self.change_kernel(BACKLOG_PER_ROUND)?;
             let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
             self.reporter
@@ -208,7 +216,7 @@ impl ForwarderProcess {
         let dump = self.conntrack.dump(self.reconciler.replica.needs_ended())?;
         let comparison = self
             .reconciler
-            .begin_comparison(dump, own_addresses(), began);
+            .begin_comparison(&dump, own_addresses(), began);
         self.change_kernel(0)?;
         self.read_events()?;
         self.reconciler

@@ -16,7 +16,7 @@ use crate::launcher::scope::Scope;
 use super::conntrack::{ConntrackEntry, Entry, EntryState};
 use super::expected::Repair;
 use super::limits;
-use super::protocol::{Change, Connection, DesiredState, Message};
+use super::protocol::{Change, Connection, DesiredState, Key, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a
@@ -36,6 +36,8 @@ pub(super) struct Reconciler {
     pub(super) desired: DesiredState,
     /// The addresses of this host at the last order or comparison.
     own_addresses: BTreeSet<IpAddr>,
+    /// When this node last took a VIP.
+    taken_at: Instant,
     compare_at: Instant,
     /// The time of the next comparison if the findings are urgent.
     urgent_compare_at: Instant,
@@ -77,6 +79,7 @@ impl Reconciler {
             replica: Replica::default(),
             desired: DesiredState::default(),
             own_addresses: BTreeSet::new(),
+            taken_at: now,
             compare_at: now,
             urgent_compare_at: now,
             findings: Findings::default(),
@@ -102,6 +105,9 @@ impl Reconciler {
         let frontends = desired.frontends.iter().map(|frontend| frontend.address);
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
         self.replica.set_held(&desired.held, now);
+        if !desired.held.is_subset(&self.desired.held) {
+            self.taken_at = now;
+        }
         if !self.desired.held.is_subset(&desired.held) {
             // The entries are replicas now, but have the timeouts of their last packets. More are
             // on their way.
@@ -137,9 +143,6 @@ impl Reconciler {
 
     /// Handles a conntrack event that this process has not caused.
     pub(super) fn handle_event(&mut self, event: &ConntrackEntry, now: Instant) {
-        if self.is_wrong_pickup(event) {
-            return;
-        }
         let Some(entry) = event.forwarded() else {
             if self.desired.is_overridden(event) {
                 self.findings.overridden = Some(event.key.frontend);
@@ -153,13 +156,17 @@ impl Reconciler {
         self.replica.handle_entry(&entry, now);
     }
 
-    /// Whether the entry is from a mid-stream pickup, and that of the right connection will
-    /// probably replace it.
-    fn is_wrong_pickup(&self, entry: &ConntrackEntry) -> bool {
-        entry.is_picked_up
-            && entry
-                .forwarded()
-                .is_some_and(|entry| self.replica.doubts_pickup(&entry.connection))
+    /// Whether no other node can still send this holder a connection. A former holder that has
+    /// paused can do so until its lease has ended.
+    pub(super) fn knows_all_connections(&self, now: Instant) -> bool {
+        !self.desired.held.is_empty()
+            && now >= self.taken_at + self.desired.longest_lease
+            && !self.replica.is_receiving()
+    }
+
+    /// Whether this node holds the VIP of this connection, and doesn't have the connection.
+    pub(super) fn is_lost(&self, key: Key) -> bool {
+        self.desired.held.contains(&key.frontend.ip()) && !self.replica.has_key(key)
     }
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
@@ -177,13 +184,12 @@ impl Reconciler {
     /// the comparison.
     pub(super) fn begin_comparison(
         &mut self,
-        mut dump: Vec<ConntrackEntry>,
+        dump: &[ConntrackEntry],
         own_addresses: BTreeSet<IpAddr>,
         began: Instant,
     ) -> Comparison {
         self.own_addresses = own_addresses;
         let mut findings = std::mem::take(&mut self.findings);
-        dump.retain(|entry| !self.is_wrong_pickup(entry));
         let forwarded: Vec<Entry> = dump.iter().filter_map(ConntrackEntry::forwarded).collect();
         let missing = self.replica.handle_dump(&forwarded, began);
         for entry in dump.iter().filter(|entry| entry.state != EntryState::Ended) {
@@ -265,7 +271,7 @@ impl Reconciler {
     }
 
     /// The second attempt for connections that the kernel has refused. It has an entry of an
-    /// earlier connection, or has picked up a packet that came before the replica.
+    /// earlier connection, or one that forged packets have closed.
     pub(super) fn replace_entries(&self, refused: &[Connection]) -> Vec<KernelChange> {
         let open = refused
             .iter()
@@ -345,11 +351,11 @@ mod tests {
     }
 
     fn compare(reconciler: &mut Reconciler, open: &[Connection], now: Instant) {
-        let dump = open
+        let dump: Vec<_> = open
             .iter()
             .map(|connection| entry(*connection, EntryState::Open))
             .collect();
-        let comparison = reconciler.begin_comparison(dump, own_addresses(), now);
+        let comparison = reconciler.begin_comparison(&dump, own_addresses(), now);
         reconciler.finish_comparison(comparison, now + Duration::from_millis(10));
     }
 
@@ -416,23 +422,22 @@ mod tests {
     }
 
     #[test]
-    fn a_mid_stream_pickup_does_not_replace_a_known_connection() {
-        let (mut reconciler, now) = started(true, &[connection(1)]);
-        let wrong = Connection {
-            source_port: 50_000,
-            ..connection(1)
+    fn an_unknown_connection_is_lost_only_on_a_holder_whose_predecessor_cannot_return() {
+        let (mut reconciler, now) = started(false, &[connection(1)]);
+        let unknown = connection(2).key();
+        assert!(!reconciler.knows_all_connections(now + 60 * SECOND));
+        assert!(!reconciler.is_lost(unknown));
+        let holder = DesiredState {
+            longest_lease: 6 * SECOND,
+            ..desired(true)
         };
-        reconciler.handle_event(
-            &ConntrackEntry {
-                is_picked_up: true,
-                ..ConntrackEntry::of(wrong)
-            },
-            now,
-        );
-        assert!(reconciler.replica.has(&connection(1)));
-        // The client has begun another connection with a SYN.
-        reconciler.handle_event(&ConntrackEntry::of(wrong), now);
-        assert!(reconciler.replica.has(&wrong));
+        reconciler.set_desired(holder, own_addresses(), now + 60 * SECOND);
+        assert!(!reconciler.knows_all_connections(now + 65 * SECOND));
+        assert!(reconciler.knows_all_connections(now + 66 * SECOND));
+        assert!(reconciler.is_lost(unknown));
+        // After `conntrack -F` the packets of this connection are unknown to the kernel, too.
+        reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
+        assert!(!reconciler.is_lost(connection(1).key()));
     }
 
     #[test]

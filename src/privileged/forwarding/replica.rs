@@ -4,6 +4,11 @@
 //! forwards. So a takeover costs no time, however many there are: the kernel has an entry for each
 //! packet that arrives. The exception are *young* connections. Many end within milliseconds, so a
 //! holder sends a connection only after [`REPLICATION_AGE`], or when it releases the VIP.
+//!
+//! Conntrack checks the TCP window of a connection that has only ever passed this node, and so
+//! refuses forged packets. A connection has *moved* once another node has held its VIP: its entry
+//! may have missed packets, and has to accept any sequence number. So do all entries that the
+//! forwarder adds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -26,16 +31,22 @@ const BULK_SYNC_LAG: Duration = Duration::from_secs(2);
 /// nodes that its kernel lacks.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
+/// For this time after a release, a node still reports the ends of its connections: it reads the
+/// last conntrack events late, and the ring passes it some more packets. It also reports its hold to
+/// peers that it couldn't reach meanwhile.
+const RELEASE_TIME: Duration = Duration::from_secs(5);
+
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
-    /// Accept any sequence number. The entry's timeout stays, because the connection may have ended
-    /// meanwhile.
-    AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
+    AcceptAnySequence(Key),
+    /// Restart the entry's timeout.
     Renew(Key),
+    /// Give the entry the timeout of a closed connection.
+    Expire(Key),
     /// Remove the entry.
     Remove(Key),
 }
@@ -45,7 +56,10 @@ impl KernelChange {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) => connection.key(),
-            Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Remove(key) => *key,
+            Self::AcceptAnySequence(key)
+            | Self::Renew(key)
+            | Self::Expire(key)
+            | Self::Remove(key) => *key,
         }
     }
 }
@@ -63,6 +77,9 @@ pub struct Replica {
     frontends: BTreeSet<SocketAddr>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
+    /// The addresses of the VIPs that this node has released within [`RELEASE_TIME`], with the time
+    /// of the release.
+    released: BTreeMap<IpAddr, Instant>,
     /// When this node sends its connections again, because it has taken a VIP.
     bulk_sync_at: Option<Instant>,
     /// A holder has begun its first bulk sync to this node, and no bulk sync has ended since. If
@@ -79,8 +96,8 @@ pub struct Replica {
     /// of each entry, which can take seconds, so the kernel gets some at a time. Missing entries
     /// come first: their clients wait.
     missing: VecDeque<Connection>,
-    /// The entries whose timeout has to restart.
-    aged: VecDeque<Key>,
+    /// The connections that have moved.
+    moved: VecDeque<Key>,
     replies: Vec<(IpAddr, Message)>,
 }
 
@@ -100,6 +117,8 @@ struct Known {
     began: Option<Instant>,
     /// The other nodes don't have it yet.
     is_young: bool,
+    /// The forwarder has restarted the entry's timeout, as the connection's holder or former holder.
+    is_renewed: bool,
 }
 
 impl Known {
@@ -108,6 +127,7 @@ impl Known {
             connection,
             began,
             is_young: false,
+            is_renewed: false,
         }
     }
 
@@ -180,10 +200,11 @@ impl Replica {
         if !self.held.is_subset(held) {
             self.send_young(now);
         }
+        self.released
+            .extend(self.held.difference(held).map(|vip| (*vip, now)));
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
-        // Entries of silent connections have aged while another node forwarded them.
-        self.aged.extend(
+        self.moved.extend(
             self.open
                 .keys()
                 .filter(|key| taken.contains(&key.frontend.ip())),
@@ -200,20 +221,37 @@ impl Replica {
             EntryState::Open => {
                 self.begin(
                     Known {
-                        connection,
-                        began: Some(now),
                         is_young: is_held,
+                        ..Known::new(connection, Some(now))
                     },
                     true,
                 );
             }
-            // The kernel has picked up a packet that came before the replica.
             _ if !self.has(&connection) => {}
-            EntryState::Ended => self.close_everywhere(key),
-            // A replica sees no packets, so it expires although its connection continues.
-            EntryState::Expired if is_held => self.close_everywhere(key),
-            EntryState::Expired | EntryState::Deleted => self.missing.push_back(connection),
+            EntryState::Ended if is_held || self.has_just_forwarded(key) => self.close_ended(key),
+            EntryState::Expired if is_held => self.close_ended(key),
+            // A replica sees no packets of its connection. It expires although the connection
+            // continues, and only forged packets can end it.
+            EntryState::Ended | EntryState::Expired | EntryState::Deleted => {
+                self.missing.push_back(connection)
+            }
         }
+    }
+
+    /// Whether this node has held the connection's VIP a moment ago, and had the connection then.
+    fn has_just_forwarded(&self, key: Key) -> bool {
+        let is_own = |known: &Known| known.began.is_some() || known.is_renewed;
+        self.released.contains_key(&key.frontend.ip()) && self.open.get(&key).is_some_and(is_own)
+    }
+
+    /// Ends a connection on all nodes, because it has ended in this node's kernel.
+    fn close_ended(&mut self, key: Key) {
+        // The forwarder reads the event of the end late, so it may have renewed an entry that was
+        // closed already. That entry would keep its source port for days.
+        if self.open.get(&key).is_some_and(|known| known.is_renewed) {
+            self.kernel_changes.push(KernelChange::Expire(key));
+        }
+        self.close_everywhere(key);
     }
 
     /// Whether the next dump has to include the connections that have ended.
@@ -263,13 +301,15 @@ impl Replica {
             .is_some_and(|known| known.connection == *connection)
     }
 
-    /// Whether a mid-stream pickup has to be ignored: the connection is known with another backend
-    /// or source port, or a peer may still send its replica to this new forwarder.
-    pub(super) fn doubts_pickup(&self, connection: &Connection) -> bool {
-        match self.open.get(&connection.key()) {
-            Some(known) => known.connection != *connection,
-            None => self.needs_ended() || self.recovery.is_some(),
-        }
+    /// Whether a connection between this client and this frontend is open.
+    pub(super) fn has_key(&self, key: Key) -> bool {
+        self.open.contains_key(&key)
+    }
+
+    /// Whether a peer is sending all its connections, or may still send those that were lost before
+    /// this forwarder's start.
+    pub(super) fn is_receiving(&self) -> bool {
+        self.recovery.is_some() || self.peers.values().any(|peer| peer.synced.is_some())
     }
 
     /// The connection that may use the [source port](Connection::reply_key) of each of these. While
@@ -330,9 +370,9 @@ impl Replica {
     }
 
     fn send_connection(&mut self, connection: Connection) {
-        // The entry misses packets while another node holds the VIP.
-        self.kernel_changes
-            .push(KernelChange::AcceptAnySequence(connection.key()));
+        if !self.held.contains(&connection.frontend.ip()) {
+            self.moved.push_back(connection.key());
+        }
         self.send_to_peers(&Change::Open(connection));
     }
 
@@ -348,7 +388,11 @@ impl Replica {
                     .as_ref()
                     .is_none_or(|outgoing| outgoing.stream != stream)
                 {
-                    peer.outgoing = Some(Outgoing::new(stream, bulk_sync(&self.held, &self.open)));
+                    // After a split brain, the remaining holder has to learn that its connections
+                    // have moved. This node has yielded before the stream begins.
+                    let mut changes = vec![Change::Held(self.released.keys().copied().collect())];
+                    changes.extend(bulk_sync(&self.held, &self.open));
+                    peer.outgoing = Some(Outgoing::new(stream, changes));
                     // The peer has probably started again. It sends no connection until this node
                     // asks for a new stream.
                     peer.incoming.confirm_now();
@@ -390,7 +434,14 @@ impl Replica {
             return;
         };
         match change {
-            Change::Held(held) => peer.held = held,
+            Change::Held(held) => {
+                let taken = &held - &peer.held;
+                let moved = self.open.iter().filter(|(key, known)| {
+                    known.began.is_some() && taken.contains(&key.frontend.ip())
+                });
+                self.moved.extend(moved.map(|(key, _)| key));
+                peer.held = held;
+            }
             Change::Begin => {
                 peer.synced = Some((now, BTreeSet::new()));
                 self.lacks_connections |=
@@ -466,7 +517,7 @@ impl Replica {
             .recovery
             .as_ref()
             .is_some_and(|recovery| !recovery.ended.contains(&key));
-        if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
+        if is_lost && self.held.contains(&key.frontend.ip()) && !self.has_key(key) {
             self.insert(Known::new(connection, None));
             self.kernel_changes.push(KernelChange::Add(connection));
             // This node's bulk sync may have removed it from the other nodes.
@@ -477,6 +528,7 @@ impl Replica {
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
+        self.released.retain(|_, at| now < *at + RELEASE_TIME);
         if let Some(until) = now.checked_sub(REPLICATION_AGE) {
             self.send_young(until);
         }
@@ -511,19 +563,26 @@ impl Replica {
     pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = std::mem::take(&mut self.kernel_changes);
         let missing = std::iter::from_fn(|| self.missing.pop_front()).map(KernelChange::Add);
-        let aged = std::iter::from_fn(|| self.aged.pop_front()).map(KernelChange::Renew);
-        let waiting: Vec<KernelChange> = missing.chain(aged).take(count).collect();
-        // The connection may have ended meanwhile.
-        changes.extend(waiting.into_iter().filter(|change| match change {
-            KernelChange::Add(connection) => self.has(connection),
-            other => self.open.contains_key(&other.key()),
-        }));
+        let moved =
+            std::iter::from_fn(|| self.moved.pop_front()).map(KernelChange::AcceptAnySequence);
+        let waiting: Vec<KernelChange> = missing.chain(moved).take(count).collect();
+        // The client may have used its port again meanwhile.
+        changes.retain(|change| !matches!(change, KernelChange::Expire(key) if self.has_key(*key)));
+        for change in waiting {
+            // The connection may have ended meanwhile.
+            match (change, self.open.get_mut(&change.key())) {
+                (KernelChange::Add(connection), Some(known)) if known.connection == connection => {}
+                (KernelChange::AcceptAnySequence(_), Some(known)) => known.is_renewed = true,
+                _ => continue,
+            }
+            changes.push(change);
+        }
         changes
     }
 
     /// Whether changes are left for later calls.
     pub(super) fn has_backlog(&self) -> bool {
-        !self.missing.is_empty() || !self.aged.is_empty()
+        !self.missing.is_empty() || !self.moved.is_empty()
     }
 
     /// With which peers all connections are exchanged.
@@ -615,7 +674,8 @@ impl Replica {
 
     /// Restarts the timeout of an open connection's entry.
     pub(super) fn renew(&mut self, key: Key) {
-        if self.open.contains_key(&key) {
+        if let Some(known) = self.open.get_mut(&key) {
+            known.is_renewed |= self.held.contains(&key.frontend.ip());
             self.kernel_changes.push(KernelChange::Renew(key));
         }
     }
@@ -886,7 +946,10 @@ mod tests {
                 state: EntryState::Deleted,
             },
         );
-        let expected = [KernelChange::Add(one), KernelChange::Renew(one.key())];
+        let expected = [
+            KernelChange::Add(one),
+            KernelChange::AcceptAnySequence(one.key()),
+        ];
         assert_eq!(cluster.node(22).take_kernel_changes(2), expected);
     }
 
@@ -933,10 +996,7 @@ mod tests {
             changes,
             [KernelChange::Add(two), KernelChange::Remove(one.key())]
         );
-        assert_eq!(
-            cluster.kernel_changes(21),
-            [KernelChange::AcceptAnySequence(two.key())]
-        );
+        assert_eq!(cluster.kernel_changes(21), []);
     }
 
     #[test]
@@ -1084,13 +1144,13 @@ mod tests {
         let one = connection(1, 11);
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        // The event is lost, and the kernel has picked up the client's next packet.
-        let picked_up = Entry {
+        // The event is lost, and the client has sent another SYN.
+        let opening = Entry {
             connection: connection(1, 12),
             state: EntryState::Opening,
         };
         assert_eq!(
-            cluster.node(21).handle_dump(&[picked_up], Instant::now()),
+            cluster.node(21).handle_dump(&[opening], Instant::now()),
             [one]
         );
         cluster.event(
@@ -1116,10 +1176,13 @@ mod tests {
         cluster.exchange(2);
         cluster.start(22);
         cluster.hold(22, &[VIP]);
-        assert_eq!(
-            cluster.kernel_changes(21),
-            [KernelChange::AcceptAnySequence(missed.key())]
+        let changes = cluster.kernel_changes(21);
+        assert!(
+            changes
+                .iter()
+                .all(|change| *change == KernelChange::AcceptAnySequence(missed.key()))
         );
+        assert!(!changes.is_empty());
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(missed)]);
         assert!(cluster.node(23).has(&missed));
     }
@@ -1140,25 +1203,103 @@ mod tests {
         assert!(cluster.node(21).has(&live));
     }
 
+    fn ended(connection: Connection) -> Entry {
+        Entry {
+            connection,
+            state: EntryState::Ended,
+        }
+    }
+
     #[test]
-    fn the_end_of_an_entry_from_a_mid_stream_pickup_does_not_end_the_connection() {
+    fn the_end_of_another_entry_with_the_same_client_port_does_not_end_the_connection() {
         let mut cluster = Cluster::new(&[21, 22]);
         let real = connection(1, 11);
-        let picked_up = connection(1, 12);
-        cluster.event(22, open(real));
-        assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
+        cluster.event(21, open(real));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {
-            cluster.event(
-                21,
-                Entry {
-                    connection: picked_up,
-                    state,
-                },
-            );
+            let connection = connection(1, 12);
+            cluster.event(21, Entry { connection, state });
+        }
+        assert_eq!(cluster.kernel_changes(22), []);
+    }
+
+    #[test]
+    fn an_entry_checks_sequence_numbers_until_another_node_has_held_its_vip() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let one = connection(1, 11);
+        cluster.event(21, open(one));
+        cluster.start(23);
+        assert_eq!(cluster.kernel_changes(21), []);
+        cluster.hold(22, &[VIP]);
+        assert_eq!(
+            cluster.kernel_changes(21),
+            [KernelChange::AcceptAnySequence(one.key())]
+        );
+    }
+
+    #[test]
+    fn a_holder_learns_of_a_second_one_that_has_yielded_before_their_replication_resumes() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let one = connection(1, 11);
+        cluster.event(21, open(one));
+        cluster.settle();
+        for host in [21, 22] {
+            cluster.node(host).set_peers(&BTreeSet::new(), || 0);
+        }
+        cluster.hold(22, &[VIP]);
+        assert_eq!(cluster.kernel_changes(21), []);
+        cluster.hold(22, &[]);
+        for (host, peer) in [(21, 22), (22, 21)] {
+            cluster
+                .node(host)
+                .set_peers(&[address(peer, 0).ip()].into(), || rand_id(host));
         }
         assert_eq!(
-            cluster.kernel_changes(22),
-            [KernelChange::AcceptAnySequence(real.key())]
+            cluster.kernel_changes(21),
+            [KernelChange::AcceptAnySequence(one.key())]
+        );
+    }
+
+    #[test]
+    fn only_the_holder_ends_a_connection_and_a_former_one_for_a_moment() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let [at_rest, after_move, later, new] = [1, 2, 3, 4].map(|port| connection(port, 11));
+        for connection in [at_rest, after_move, later] {
+            cluster.event(21, open(connection));
+        }
+        cluster.kernel_changes(22);
+        cluster.event(22, ended(at_rest));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(at_rest)]);
+        cluster.hold(21, &[]);
+        cluster.hold(22, &[VIP]);
+        cluster.event(22, open(new));
+        cluster.settle();
+        cluster.event(21, ended(after_move));
+        cluster.event(21, ended(new));
+        cluster.exchange(1000);
+        cluster.event(21, ended(later));
+        cluster.settle();
+        let stay = [at_rest, after_move, later, new].map(|one| cluster.node(22).has(&one));
+        assert_eq!(stay, [true, false, true, true]);
+    }
+
+    #[test]
+    fn a_renewed_entry_expires_soon_after_its_end_unless_the_client_uses_its_port_again() {
+        let mut cluster = Cluster::new(&[21]);
+        let [renewed, used_again, plain] = [1, 2, 3].map(|port| connection(port, 11));
+        for connection in [renewed, used_again, plain] {
+            cluster.event(21, open(connection));
+        }
+        cluster.node(21).renew(renewed.key());
+        cluster.node(21).renew(used_again.key());
+        cluster.kernel_changes(21);
+        for connection in [renewed, used_again, plain] {
+            cluster.event(21, ended(connection));
+        }
+        cluster.event(21, open(used_again));
+        assert_eq!(
+            cluster.kernel_changes(21),
+            [KernelChange::Expire(renewed.key())]
         );
     }
 

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
-use crate::netlink::{adopt_socket, open_socket, port, request};
+use crate::netlink::nf_tables::{
+    Batch, TableName, dump_elements, element, keys, read_changes, watch_changes,
+};
+use crate::netlink::{Version, adopt_socket, open_socket, port, request};
 
-use super::protocol::{DesiredState, Missing};
+use super::protocol::{DesiredState, Key, Missing};
 use super::settings::missing_setting;
-use super::table::{self, FAMILY};
+use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to
 /// install missing rules.
@@ -73,12 +75,12 @@ impl Rules {
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused
-    /// them.
-    pub(super) fn maintain(&mut self, desired: &DesiredState) {
+    /// them. Returns whether the periodic check was due.
+    pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
         let was_changed = self.take_foreign_change(desired);
         // Before the first order, the name of the table and its content are unknown.
         if desired.frontends.is_empty() {
-            return;
+            return false;
         }
         let is_due = Instant::now() >= self.check_at;
         if was_changed || (is_due && !self.are_installed) {
@@ -89,6 +91,36 @@ impl Rules {
         if self.is_spare_due {
             self.install_spare(desired);
         }
+        is_due
+    }
+
+    /// Reads the connections whose packets have fitted no conntrack entry. The next packet of each
+    /// one that `is_lost` gets a reset.
+    ///
+    /// The rules can't decide that alone: after `conntrack -F` no packet fits an entry.
+    pub(super) fn reset_lost(
+        &self,
+        desired: &DesiredState,
+        is_lost: impl Fn(Key) -> bool,
+    ) -> io::Result<()> {
+        let name = table_name(desired);
+        for version in Version::ALL {
+            let set = version.named("unknown");
+            let dump = request(&self.requests, &dump_elements(FAMILY, &name, &set))?.accepted()?;
+            let mut unknown = dump.iter().flat_map(|part| keys(part)).peekable();
+            if unknown.peek().is_some() {
+                let lost = unknown.filter(|key| table::read_key(key).is_some_and(&is_lost));
+                let mut batch = Batch::new(FAMILY, &name);
+                batch.empty_set(&set);
+                batch.add_expiring_elements(
+                    &version.named("lost"),
+                    lost.map(element),
+                    LONGEST_RETRANSMISSION,
+                );
+                request(&self.requests, &batch.encode())?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads the kernel's events. Returns whether another process has changed the table since the
@@ -134,7 +166,11 @@ impl AsFd for Rules {
 fn write(desired: &DesiredState, socket: &OwnedFd, name: &TableName) -> io::Result<()> {
     let table = table::install(name, &desired.frontends);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-    send(&table).or_else(|_| send(&table.after_removal()))
+    send(&table).or_else(|_| send(&table.after_removal()))?;
+    for rules in table::optional_rules(name) {
+        let _ = send(&rules);
+    }
+    Ok(())
 }
 
 fn table_name(desired: &DesiredState) -> TableName {

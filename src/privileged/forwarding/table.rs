@@ -5,6 +5,8 @@
 //!   backends4, backends6     the backends with their ports
 //!   vips4, vips6             the VIPs
 //!   reset_ports              the ports of clients that have just reset a handshake
+//!   unknown4, unknown6       the connections whose packets have fitted no conntrack entry
+//!   lost4, lost6             those of them that no node has. The forwarder fills these sets
 //! ```
 //!
 //! Each connection passes these chains. Conntrack stores both translations, and applies them to the
@@ -15,10 +17,26 @@
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only two rules. They lead to `unmatched` and to
-//! `ending`.
+//! Each packet passes `track`, so that chain has only three rules. They lead to `unmatched`,
+//! `too_early` and `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
+//!
+//! # Forged packets
+//!
+//! For a backend, a connection is the VIP with a source port. A stranger who could remove a
+//! client's conntrack entry, and get a new entry with the same source port, would have the client's
+//! session. Conntrack alone can't prevent the removal: an entry that has missed packets on another
+//! node has to accept any sequence number. So the rules make the new entry useless:
+//!
+//! * Only a SYN gets DNAT. There is no mid-stream pickup.
+//! * Until the backend has accepted that SYN and the handshake is complete, nothing but the
+//!   backend's SYN-ACK reaches the client. A backend that has the port in use sends no SYN-ACK.
+//!
+//! Conntrack lets some packets pass that it ignores, for example a FIN or a RST with an old
+//! sequence number. So no packet in a client's name alone marks a connection as ended.
+//!
+//! # Reloads of the firewall
 //!
 //! The kernel translates addresses only while a table has a chain for that. So a [spare
 //! table](TableName::spare) keeps all connections during a reload of the host's firewall, and sends
@@ -30,12 +48,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING, PREROUTING,
-    TYPE_PORT, TableName, element, pair,
+    Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
-use crate::netlink::{Attributes, Version, octets};
-use chinthe_config::Transport;
+use crate::netlink::{Attributes, Version, ip_address, octets};
 use chinthe_wire::path_check;
 
 use super::conntrack::IPS_ASSURED;
@@ -52,20 +68,22 @@ const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
-/// Mid-stream pickup: the entry has begun without a SYN, so its backend and its source port may be
-/// wrong.
-pub(super) const PICKED_UP: u32 = 1 << 28;
-
 /// Bits of [`Ct::Events`]. Each event costs about as much as a packet, so a short connection has
 /// only two: its completed handshake, and the mark of its end.
 const IPCT_DESTROY: u32 = 1 << 2;
 const IPCT_ASSURED: u32 = 1 << 4;
+const IPCT_PROTOINFO: u32 = 1 << 5;
 const IPCT_MARK: u32 = 1 << 7;
 
 const FIN: u8 = 0x01;
 const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
+/// The lengths of a TCP header in bytes: without options, and with timestamps (RFC 7323).
+const TCP_HEADERS: [u8; 2] = [20, 32];
+/// Where the TCP header has its length, and its checksum.
+const TCP_DATA_OFFSET: u32 = 12;
+const TCP_CHECKSUM: u32 = 16;
 /// Values of [`Ct::Direction`].
 const FROM_CLIENT: [u8; 1] = [0];
 const FROM_BACKEND: [u8; 1] = [1];
@@ -78,6 +96,13 @@ const IPS_DST_NAT: u32 = 1 << 5;
 const RESET_PORTS: &str = "reset_ports";
 /// A client repeats its first packet within this time.
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The longest time between two packets of a client that waits for an acknowledgement: TCP's
+/// longest retransmission timeout on Linux.
+pub(super) const LONGEST_RETRANSMISSION: Duration = Duration::from_secs(120);
+/// The size of the sets `unknown4` and `unknown6`. A stranger can fill them, and the forwarder reads
+/// them twice a second. That also limits `lost4` and `lost6`, to about 250,000 elements.
+const MAX_UNKNOWN: u32 = 1024;
 
 /// The first DNAT and the first SNAT count, so these chains have the lowest priority that the
 /// kernel allows. Masquerading has 100.
@@ -140,17 +165,20 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
         "clients must not be redirected to a backend",
     );
     batch.add_chain("unmatched", "packets without a conntrack entry");
+    batch.add_chain(
+        "too_early",
+        "packets of a backend's older connection with the same source port",
+    );
+    batch.add_chain(
+        "port_in_use",
+        "an empty ACK passes without its numbers: the client then tries again",
+    );
     batch.add_chain("ending", "packets with FIN or RST");
     batch.add_chain(
         "own_ending",
         "the conntrack mark records which sides have ended a forwarded connection",
     );
-    batch.add_set(
-        RESET_PORTS,
-        NFT_SET_TIMEOUT | NFT_SET_EVAL,
-        (TYPE_PORT, 2),
-        None,
-    );
+    batch.add_dynamic_set(RESET_PORTS, (TYPE_PORT, 2), None);
     add_tracking_rules(&mut batch);
     for version in Version::ALL {
         // Each rule costs time for all packets, also for those that it does not match.
@@ -169,6 +197,44 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
         add_frontend(&mut batch, frontend);
     }
     batch
+}
+
+/// The rules that some kernels refuse, to be added after those of [`install`].
+///
+/// * Without the first batch, a client whose source port the backend still uses waits until that
+///   port is free. Some kernels forbid these rules in a user namespace.
+/// * Without the second one, a client whose connection no node has gets no reset.
+pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
+    let mut port_in_use = Batch::new(FAMILY, table);
+    let mut resets = port_in_use.clone();
+    for version in Version::ALL {
+        for length in TCP_HEADERS {
+            let ack = tcp_packet(version).bytes_are(
+                Header::Transport,
+                TCP_DATA_OFFSET,
+                &[length << 2, ACK],
+            );
+            let mut rule = with_dnat(version, version.payload_length_is(ack, length.into()));
+            // The sequence number, the acknowledgement number, and the options.
+            for offset in (4..12).chain(20..length.into()).step_by(4) {
+                rule = rule.load_bytes(&[0; 4]).store_with_checksum(
+                    Header::Transport,
+                    offset,
+                    4,
+                    TCP_CHECKSUM,
+                );
+            }
+            port_in_use.add_rule("port_in_use", &rule.accept());
+        }
+        let lost = version
+            .load_connection(tcp_packet(version))
+            .in_set(&version.named("lost"));
+        resets.add_rule(
+            "unmatched",
+            &lost.reject().because("no node has this connection"),
+        );
+    }
+    [port_in_use, resets]
 }
 
 /// Adds the sets of an IP version. Returns whether it has a frontend.
@@ -195,6 +261,12 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         version.address,
         version.elements(vips.iter().copied()),
     );
+    batch.add_dynamic_set(
+        &version.named("unknown"),
+        version.connection(),
+        Some(MAX_UNKNOWN),
+    );
+    batch.add_dynamic_set(&version.named("lost"), version.connection(), None);
     !vips.is_empty()
 }
 
@@ -208,7 +280,10 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         version.destination_offset,
         &octets(address.ip()),
     );
-    let to = to.destination_port_is(address.port());
+    let to = to
+        .destination_port_is(address.port())
+        .load_tcp_flags()
+        .has_any(&[SYN]);
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.usable_backends())
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
@@ -252,51 +327,57 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
 }
 
 fn tcp_packet(version: Version) -> Rule {
-    version.packet().protocol_is(Transport::Tcp.number())
-}
-
-/// Loads the flags of a TCP packet after the comparisons of `rule`.
-fn tcp_flags(rule: Rule) -> Rule {
-    rule.load(Header::Transport, 13, 1, 0)
+    version.packet().only_tcp()
 }
 
 /// Adds the rules that need no addresses.
 fn add_tracking_rules(batch: &mut Batch) {
-    let tcp = || Rule::new().protocol_is(Transport::Tcp.number());
-    let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
+    let flags = |rule: Rule| rule.only_tcp().load_tcp_flags();
+    let with = |any: u8| flags(Rule::new()).has_any(&[any]);
     let from = |side: &[u8], rule: Rule| rule.ct_is(Ct::Direction, side);
-    let early_reset = || {
-        with(RST)
-            .load_ct(Ct::Status, 0)
+    let early = |rule: Rule| {
+        rule.load_ct(Ct::Status, 0)
             .has_none(&IPS_ASSURED.to_ne_bytes())
     };
     let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
-    let client_port = from(&FROM_CLIENT, early_reset()).load(Header::Transport, 0, 2, 0);
+    let too_early = flags(from(&FROM_BACKEND, early(Rule::new()))).has_none(&[SYN]);
+    let ending = with(FIN | RST).jump("ending");
+    batch.add_rule("track_from_here", &ending);
     batch.add_rules(
         "track",
         &[
             unknown(Rule::new()).jump("unmatched"),
-            with(FIN | RST).jump("ending"),
+            too_early.jump("too_early"),
+            ending,
         ],
     );
-    batch.add_rule("track_from_here", &with(FIN | RST).jump("ending"));
-    batch.add_rule("unmatched", &tcp_flags(with(SYN)).has_none(&[ACK]).accept());
-    let bare_reset = tcp_flags(from(&FROM_CLIENT, early_reset())).has_none(&[ACK]);
+    batch.add_rule("too_early", &Rule::new().jump("port_in_use"));
+    batch.add_rule(
+        "unmatched",
+        &with(SYN).load_tcp_flags().has_none(&[ACK]).accept(),
+    );
+    let early_reset = from(&FROM_CLIENT, early(with(RST)));
     let both_ended = marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED);
     let rules = [
-        from(&FROM_BACKEND, early_reset())
-            .drop()
-            .because("a backend refuses: the next SYN gets another one"),
         // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a
         // connection whose entry is missing. Then it answers a SYN with an ACK, and the client
         // answers that with a reset and another SYN.
-        client_port
+        early_reset
+            .clone()
+            .load(Header::Transport, 0, 2, 0)
             .renew_in(RESET_PORTS, RESET_PORT_LIFETIME)
             .because("the backend still uses this source port"),
-        bare_reset
+        early_reset
+            .load_tcp_flags()
+            .has_none(&[ACK])
             .drop()
             .because("it would end the other connection with this source port"),
-        with(RST).mark(ENDED),
+        from(&FROM_CLIENT, with(RST))
+            .limit_events(IPCT_ASSURED | IPCT_DESTROY | IPCT_PROTOINFO)
+            .because(
+                "ct event: also PROTOINFO, which shows whether conntrack has accepted this reset",
+            ),
+        from(&FROM_BACKEND, with(RST)).mark(ENDED),
         from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED),
         from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED),
         both_ended
@@ -312,12 +393,7 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
         ["frontends", "backends", "vips"].map(|set| version.named(set));
     let packet = || tcp_packet(version);
     // The search in a set comes after the comparisons of the rule, which are cheaper.
-    let to = |set: &str, rule| {
-        version
-            .destination(rule)
-            .load(Header::Transport, 2, 2, version.next_register())
-            .in_set(set)
-    };
+    let to = |set: &str, rule| version.destination_and_port(rule, 0).in_set(set);
     let from_vip = |rule: Rule, is_random| {
         // Not a connection that another program has sent elsewhere. In the other order, nft(8)
         // could not read its own listing.
@@ -327,21 +403,21 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
             .snat(version, is_random)
     };
     // The proxy and the health checks have the same backends, but they use the node's own address.
-    let stray =
-        version
-            .source(unknown(packet()))
-            .load(Header::Transport, 0, 2, version.next_register());
+    let stray = version.source_and_port(unknown(packet()), 0);
     let stray = version.destination(stray.in_set(&backends)).in_set(&vips);
     let stray = stray
         .load(Header::Transport, 2, 2, 0)
         .at_least(&FIRST_SOURCE_PORT.to_be_bytes());
-    let continues = to(&frontends, tcp_flags(packet()).has_none(&[SYN]));
+    let continues = to(&frontends, packet().load_tcp_flags().has_none(&[SYN]));
     let was_reset = packet()
         .load(Header::Transport, 0, 2, 0)
         .in_set(RESET_PORTS);
-    let bare_reset = tcp_flags(tcp_flags(packet()).has_any(&[RST])).has_none(&[ACK]);
+    let bare_reset = packet()
+        .load_tcp_flags()
+        .has_any(&[RST])
+        .load_tcp_flags()
+        .has_none(&[ACK]);
     let own_reset = version.source(to(&backends, bare_reset)).in_set(&vips);
-    let lone_end = to(&frontends, tcp_flags(unknown(packet())).has_any(&[FIN]));
     let ending = [
         own_reset
             .drop()
@@ -349,10 +425,12 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
         with_dnat(version, packet()).jump("own_ending"),
     ];
     batch.add_rules("ending", &ending);
+    // This includes the reset of a backend that refuses: the client's next SYN gets another one.
+    batch.add_rule("too_early", &with_dnat(version, packet()).drop());
     let unknown = [
-        lone_end
+        unknown(continues.clone())
             .drop()
-            .because("a FIN begins no entry; the client sends it again"),
+            .because("the replica is late, or conntrack has refused the packet"),
         stray
             .clone()
             .drop()
@@ -360,15 +438,10 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
     ];
     batch.add_rules("unknown", &unknown);
     let unmatched = [
-        continues
-            .clone()
-            .mark_as_unknown()
-            .because("for the ring: the former holder may have it"),
-        // A wrong backend's reset is dropped, so the client repeats its packet until it meets the
-        // right one.
-        continues
-            .mark(PICKED_UP)
-            .because("mid-stream pickup: the backend may be the wrong one"),
+        version
+            .load_connection(continues.mark_as_unknown())
+            .renew_in(&version.named("unknown"), LONGEST_RETRANSMISSION)
+            .because("the mark is for the ring: the former holder may have it"),
         stray
             .mark_as_unknown()
             .because("for the ring: the former holder may have it"),
@@ -401,4 +474,21 @@ fn bytes(address: SocketAddr) -> Vec<u8> {
     bytes.extend(address.port().to_be_bytes());
     bytes.extend([0; 2]);
     bytes
+}
+
+/// The connection of an element of `unknown4` or `unknown6`: the client's address and port, and
+/// then those of the frontend.
+pub(super) fn read_key(element: &[u8]) -> Option<super::Key> {
+    let read = |bytes: &[u8]| {
+        let (address, [high, low, ..]) = bytes.split_last_chunk::<4>()?;
+        Some(SocketAddr::new(
+            ip_address(address)?,
+            u16::from_be_bytes([*high, *low]),
+        ))
+    };
+    let (client, frontend) = element.split_at(element.len() / 2);
+    Some(super::Key {
+        client: read(client)?,
+        frontend: read(frontend)?,
+    })
 }

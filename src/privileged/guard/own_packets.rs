@@ -9,9 +9,7 @@
 use std::time::Duration;
 
 use crate::netlink::Version;
-use crate::netlink::nf_tables::{
-    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING, TableName,
-};
+use crate::netlink::nf_tables::{Batch, Family, OUTPUT, POSTROUTING, TableName};
 use crate::netlink::rule::Header;
 use chinthe_config::Transport;
 use chinthe_config::options::PEER_PORT;
@@ -45,18 +43,8 @@ pub(super) fn table(name: &TableName) -> Batch {
     for version in Version::ALL {
         let sources = version.named("sources");
         let changed = version.named("changed");
-        batch.keep_set(
-            &sources,
-            NFT_SET_TIMEOUT | NFT_SET_EVAL,
-            version.with_port(),
-            None,
-        );
-        batch.keep_set(
-            &changed,
-            NFT_SET_TIMEOUT | NFT_SET_EVAL,
-            version.address,
-            None,
-        );
+        batch.add_dynamic_set(&sources, version.with_port(), None);
+        batch.add_dynamic_set(&changed, version.address, None);
         let message =
             version
                 .packet()

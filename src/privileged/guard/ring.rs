@@ -755,30 +755,16 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
 
 /// Adds the chains that let this node check a VIP that it has itself.
 fn add_path_checks(batch: &mut Batch, version: Version) {
-    let (kind, length) = version.with_port();
-    let key = ((kind << 12 | kind) << 6 | TYPE_PROTOCOL, 2 * length + 4);
-    batch.keep_set("checks", NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None);
-    let source = (version.source_offset, 0);
-    let destination = (version.destination_offset, 2);
-    // Loads the address and the port of the check's socket, then those of the service, then the
-    // protocol.
-    let load_key = |rule: Rule, ends: [(u32, u32); 2]| {
-        let rule = ends.into_iter().zip([0, length / 4]).fold(
-            rule,
-            |rule, ((address, port), register)| {
-                let rule = rule.load(Header::Network, address, version.address.1, register);
-                rule.load(
-                    Header::Transport,
-                    port,
-                    2,
-                    register + version.next_register(),
-                )
-            },
-        );
-        rule.load_meta(Meta::IpProtocol, length / 2)
-    };
-    let deliver = |rule: Rule, ends| {
-        let running = load_key(rule, ends).in_set("checks").only_to_this_host();
+    let (kind, length) = version.connection();
+    let key = (kind << 6 | TYPE_PROTOCOL, length + 4);
+    batch.add_dynamic_set("checks", key, None);
+    // A key has the address and the port of the check's socket, then those of the service, then
+    // the protocol.
+
+    let reply = version.source_and_port(version.destination_and_port(Rule::new(), 0), length / 8);
+    let with_protocol = |ends: Rule| ends.load_meta(Meta::IpProtocol, length / 4);
+    let deliver = |ends| {
+        let running = with_protocol(ends).in_set("checks").only_to_this_host();
         version.destination(running).dup_towards().drop()
     };
 
@@ -789,7 +775,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "this node's path check has to leave, although the VIP is a local address",
     );
     let rules = [
-        load_key(Rule::new(), [source, destination]).renew_in("checks", CHECK_LIFETIME),
+        with_protocol(version.load_connection(Rule::new())).renew_in("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
         with_ttl(path_check::HOP_LIMIT)
             .load_bytes(&far_away)
@@ -803,7 +789,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "check_reply",
         "a reply to a running check has a local source, so it enters through lo",
     );
-    batch.add_rule("check_reply", &deliver(Rule::new(), [destination, source]));
+    batch.add_rule("check_reply", &deliver(reply));
 
     // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone
     // opens no connection, and the proxy itself answers this datagram. With a higher TTL the copy
@@ -826,7 +812,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "the router has sent a running check back to this node",
     );
     for check in [returned.only_syn(), datagram] {
-        batch.add_rule("returned_check", &deliver(check, [source, destination]));
+        batch.add_rule("returned_check", &deliver(version.load_connection(check)));
     }
 }
 

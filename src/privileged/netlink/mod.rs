@@ -14,6 +14,7 @@ mod version;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR};
@@ -81,6 +82,12 @@ impl Reply {
             }
         }
     }
+}
+
+/// The address in 4 or 16 bytes from the kernel. `None` for any other length.
+pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Sends a request, and reads the kernel's reply. The kernel has to acknowledge it, or refuse it.

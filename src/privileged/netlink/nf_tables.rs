@@ -308,6 +308,11 @@ impl Batch {
         value: Option<(u32, u32)>,
     ) {
         self.keep_set(name, flags, key, value);
+        self.empty_set(name);
+    }
+
+    /// Removes all elements of a set.
+    pub(crate) fn empty_set(&mut self, name: &str) {
         self.add(
             Operation::RemoveElements,
             &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name),
@@ -325,6 +330,17 @@ impl Batch {
         self.add(
             Operation::AddSet,
             &set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number()),
+        );
+    }
+
+    /// Adds a set that rules fill with elements that expire. An existing one keeps its elements.
+    /// Without a `size`, rules can add 65,535 elements.
+    pub(crate) fn add_dynamic_set(&mut self, name: &str, key: (u32, u32), size: Option<u32>) {
+        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, size.unwrap_or(0));
+        let set = set(name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None).nested(NFTA_SET_DESC, &size);
+        self.add(
+            Operation::AddSet,
+            &set.number(NFTA_SET_ID, self.next_set_number()),
         );
     }
 
@@ -349,6 +365,16 @@ impl Batch {
         lifetime: Duration,
     ) {
         self.add_set(name, NFT_SET_TIMEOUT, key, value);
+        self.add_expiring_elements(name, elements, lifetime);
+    }
+
+    /// Adds elements that expire to an existing set.
+    pub(crate) fn add_expiring_elements(
+        &mut self,
+        name: &str,
+        elements: impl Iterator<Item = Attributes>,
+        lifetime: Duration,
+    ) {
         let elements: Vec<_> = elements
             .map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime))
             .collect();

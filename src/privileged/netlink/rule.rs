@@ -122,6 +122,7 @@ const NFT_NG_INCREMENTAL: u32 = 0;
 const NFT_NAT_SNAT: u32 = 0;
 const NFT_NAT_DNAT: u32 = 1;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NFT_REJECT_TCP_RST: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
@@ -217,7 +218,7 @@ impl Rule {
 
     /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at
     /// `checksum`. `offset` has to be even.
-    pub(super) fn store_with_checksum(
+    pub(crate) fn store_with_checksum(
         self,
         header: Header,
         offset: u32,
@@ -299,18 +300,18 @@ impl Rule {
 
     /// Continues if the packet is TCP with the flag SYN.
     pub(crate) fn only_syn(self) -> Self {
-        self.load_tcp_flags().has_any(&SYN)
+        self.only_tcp().load_tcp_flags().has_any(&SYN)
     }
 
     /// Continues if the packet is TCP with the flag ACK or RST, as all but the first one of a
     /// connection.
     pub(crate) fn only_after_syn(self) -> Self {
-        self.load_tcp_flags().has_any(&ACK_OR_RST)
+        self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
     }
 
-    /// Continues if the packet is TCP, and loads its flags.
-    fn load_tcp_flags(self) -> Self {
-        self.only_tcp().load(Header::Transport, TCP_FLAGS, 1, 0)
+    /// Loads the flags of a TCP packet.
+    pub(crate) fn load_tcp_flags(self) -> Self {
+        self.load(Header::Transport, TCP_FLAGS, 1, 0)
     }
 
     pub(crate) fn only_tcp(self) -> Self {
@@ -638,6 +639,14 @@ impl Rule {
 
     pub(crate) fn drop(self) -> Self {
         self.immediate(NFT_REG_VERDICT, &verdict(NF_DROP, &Attributes::new()))
+    }
+
+    /// Drops a TCP packet, and replies with a reset. In prerouting that needs Linux 5.9.
+    pub(crate) fn reject(self) -> Self {
+        self.expression(
+            "reject",
+            &Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST)]),
+        )
     }
 
     pub(crate) fn jump(self, chain: &str) -> Self {

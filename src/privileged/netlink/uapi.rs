@@ -101,6 +101,8 @@ pub(crate) const NFTA_RANGE_OP: u16 = 2;
 pub(crate) const NFTA_RANGE_FROM_DATA: u16 = 3;
 pub(crate) const NFTA_RANGE_TO_DATA: u16 = 4;
 
+pub(crate) const NFTA_REJECT_TYPE: u16 = 1;
+
 pub(crate) const NFTA_RULE_CHAIN: u16 = 2;
 pub(crate) const NFTA_RULE_EXPRESSIONS: u16 = 4;
 pub(crate) const NFTA_RULE_USERDATA: u16 = 7;

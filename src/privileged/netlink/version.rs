@@ -95,6 +95,12 @@ impl Version {
         (self.address.0 << 6 | TYPE_PORT, self.address.1 + 4)
     }
 
+    /// The type and the length of two addresses with their ports.
+    pub(crate) fn connection(self) -> (u32, u32) {
+        let (kind, length) = self.with_port();
+        (kind << 12 | kind, 2 * length)
+    }
+
     /// The register behind a loaded address.
     pub(crate) fn next_register(self) -> u32 {
         self.address.1 / 4
@@ -118,6 +124,41 @@ impl Version {
     /// Loads the destination address.
     pub(crate) fn destination(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.destination_offset, self.address.1, 0)
+    }
+
+    /// Loads the source address and port into the registers from number `register` on.
+    pub(crate) fn source_and_port(self, rule: Rule, register: u32) -> Rule {
+        rule.load(
+            Header::Network,
+            self.source_offset,
+            self.address.1,
+            register,
+        )
+        .load(Header::Transport, 0, 2, register + self.next_register())
+    }
+
+    /// Loads the destination address and port into the registers from number `register` on.
+    pub(crate) fn destination_and_port(self, rule: Rule, register: u32) -> Rule {
+        rule.load(
+            Header::Network,
+            self.destination_offset,
+            self.address.1,
+            register,
+        )
+        .load(Header::Transport, 2, 2, register + self.next_register())
+    }
+
+    /// Loads the source and then the destination, as a key of the type
+    /// [`connection`](Self::connection).
+    pub(crate) fn load_connection(self, rule: Rule) -> Rule {
+        self.destination_and_port(self.source_and_port(rule, 0), self.next_register() + 1)
+    }
+
+    /// Continues if the packet has this number of bytes behind an IP header without options.
+    pub(crate) fn payload_length_is(self, rule: Rule, length: u16) -> Rule {
+        // The length field of IPv4 includes the header.
+        let (offset, header) = if self.is_ipv4() { (2, 20) } else { (4, 0) };
+        rule.bytes_are(Header::Network, offset, &(header + length).to_be_bytes())
     }
 
     /// Loads the TTL.

@@ -29,8 +29,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_MARK,
-    TableName, VERDICTS, devices, element, jump_for,
+    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_TIMEOUT, Operation, TYPE_MARK, TableName,
+    VERDICTS, devices, element, jump_for,
 };
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::*;
@@ -93,7 +93,7 @@ impl Table {
             batch.keep_set(&version.named("vips"), 0, version.address, Some(VERDICTS));
         }
         batch.keep_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
-        batch.keep_set("open", NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_MARK, 4), None);
+        batch.add_dynamic_set("open", (TYPE_MARK, 4), None);
         batch.add_chain(
             "beacons",
             "each heartbeat of the daemon keeps its held VIPs open",
