@@ -92,9 +92,6 @@ pub struct Abilities {
     /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
     /// to 2.
     pub default_routes: u8,
-    /// The node has an established TCP connection on port 179. Only measured if a VIP has
-    /// `announce = "route"`.
-    pub has_bgp_session: bool,
     /// The node's ports that other nodes have last found closed. `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
     /// A check of the node's ports has no result yet.

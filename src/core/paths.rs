@@ -172,8 +172,6 @@ pub struct Host {
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
     /// See [`Abilities::default_routes`].
     pub default_routes: u8,
-    /// See [`Abilities::has_bgp_session`].
-    pub has_bgp_session: bool,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,
 }
@@ -414,7 +412,6 @@ impl Paths {
         own.served_ports
             .retain(|port| self.failing_ports.contains(port));
         own.default_routes = self.host.default_routes;
-        own.has_bgp_session = self.host.has_bgp_session;
 
         let reports = findings()
             .flat_map(|findings| &findings.closed_ports)

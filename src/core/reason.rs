@@ -61,8 +61,6 @@ pub enum Reason {
     Pending,
     /// The node's gateway doesn't answer, and that of another node does.
     GatewaySilent,
-    /// The node has no BGP session, and another node has one.
-    NoBgpSession,
     /// The node has no default route, and another node has one.
     NoDefaultRoute,
 }

@@ -165,14 +165,7 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
         ..
     } = advertisement;
     out.push(abilities.default_routes);
-    out.extend(
-        [
-            abilities.has_bgp_session,
-            abilities.awaits_check,
-            abilities.is_busy,
-        ]
-        .map(u8::from),
-    );
+    out.extend([abilities.awaits_check, abilities.is_busy].map(u8::from));
     put_ports(out, abilities.closed_ports.as_ref());
     put_ports(out, Some(&abilities.served_ports));
     put_list(out, &findings.closed_ports, |out, (member, ports)| {
@@ -227,7 +220,6 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
         })?,
         abilities: Abilities {
             default_routes: input.u8()?,
-            has_bgp_session: input.bool()?,
             awaits_check: input.bool()?,
             is_busy: input.bool()?,
             closed_ports: take_ports(input)?,
@@ -542,7 +534,6 @@ mod tests {
             guard_runs: true,
             abilities: Abilities {
                 default_routes: 2,
-                has_bgp_session: true,
                 closed_ports: Some([PortId(7)].into()),
                 awaits_check: false,
                 served_ports: [PortId(8)].into(),

@@ -9,7 +9,6 @@
 //! | ability | measured by | counts |
 //! |---|---|---|
 //! | its gateway answers | ARP or ND on the VIP's interface | always |
-//! | it has a BGP session | an established connection on port 179 | with `announce = "route"` |
 //! | it has a default route | a route lookup | with `active = "all"` |
 //! | it accepts on each port | another node's path checks | not for a single holder, which is checked through the VIP instead |
 //! | it has a backend for each service | its health checks | with `active = "all"`, and for a node that is about to get the VIP after a fault |
@@ -72,10 +71,6 @@ impl<'a> Measured<'a> {
             (
                 Reason::GatewaySilent,
                 (self.reaches_gateway, other.reaches_gateway) == (Some(false), Some(true)),
-            ),
-            (
-                Reason::NoBgpSession,
-                vip.is_routed && theirs.has_bgp_session && !own.has_bgp_session,
             ),
             (
                 Reason::NoDefaultRoute,

@@ -340,7 +340,6 @@ fn reason_text(
         Reason::GatewaySilent => {
             "its gateway doesn't answer, and that of another node does; check its routes".into()
         }
-        Reason::NoBgpSession => "it has no BGP session, and another node has one".into(),
         Reason::NoDefaultRoute => "it has no default route, and another node has one".into(),
         Reason::BackendsUnconfirmed => {
             format!(

@@ -1,7 +1,6 @@
 //! How clients reach the backends: through the proxy or through the kernel, also after a VIP has
 //! moved.
 
-mod bgp;
 pub(crate) mod connection_log;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use super::bgp::BgpWatch;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Source, Way};
@@ -32,7 +31,6 @@ pub(crate) struct Paths {
     /// The size of the kernel's conntrack table, while it is full.
     full_table: Option<u64>,
     host_due: Time,
-    bgp: BgpWatch,
     /// The firewall's chains that drop packets. Empty unless a check of this node fails.
     pub(crate) dropping_chains: Vec<String>,
     search_due: Time,
@@ -51,7 +49,7 @@ impl Paths {
         proxy: &Proxy,
         now: Time,
     ) -> Vec<Input> {
-        let is_due = self.bgp.has_changed(config, now) || now >= self.host_due;
+        let is_due = now >= self.host_due;
         let mut inputs = Vec::new();
         if is_due {
             self.full_table = full_table();
@@ -59,10 +57,8 @@ impl Paths {
             let checked = config.services.iter().filter(|service| service.path_check);
             self.ports = checked.flat_map(ports).collect();
             let is_table_full = self.full_table.is_some();
-            let has_bgp_session = self.bgp.has_session();
             inputs.push(Input::Host(Host {
                 is_table_full,
-                has_bgp_session,
                 ..try_routes(core, config)
             }));
         }
@@ -146,7 +142,6 @@ impl Paths {
                         Some(PathFault::DefaultRoute { vip: vip.name() })
                     }
                     Some(Reason::GatewaySilent) => Some(PathFault::Gateway { vip: vip.name() }),
-                    Some(Reason::NoBgpSession) => Some(PathFault::BgpSession { vip: vip.name() }),
                     // The node that checks reports a closed port, and backends have their own
                     // problems.
                     Some(_) | None => None,

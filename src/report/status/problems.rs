@@ -103,8 +103,6 @@ pub enum PathFault<'a> {
     DefaultRoute { vip: &'a str },
     /// The gateway of this node doesn't answer, and that of another candidate for a VIP does.
     Gateway { vip: &'a str },
-    /// This node has no BGP session, and another candidate for a VIP has one.
-    BgpSession { vip: &'a str },
     /// A check from or to this node fails, and these chains of its firewall drop packets. `ports`
     /// are those of the checked services.
     Firewall {
@@ -834,11 +832,6 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
                 "the gateway of `{node}` doesn't answer, so that node can't serve clients of `{vip}` in other networks"
             ),
             "compare `ip route` and `ip -6 route` on the nodes; meanwhile the others serve the clients",
-        ),
-        PathFault::BgpSession { vip } => (
-            vip,
-            format!("`{node}` has no BGP session, so it can't announce `{vip}`"),
-            "look at BIRD or FRR on that node, and at the router; meanwhile the others serve the clients",
         ),
         PathFault::Node {
             service,

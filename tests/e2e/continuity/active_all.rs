@@ -382,10 +382,31 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
     };
     switch_sessions(&[1, 2, 3], "disable")?;
     cluster.await_problem("by way of its router")?;
-    switch_sessions(&[2], "enable")?;
-    racks::await_routes(&cluster.lab, &[2])?;
-    cluster.await_problem("`ha1` has no BGP session")?;
+    switch_sessions(&[1, 2, 3], "enable")?;
+    cluster.await_shares(&[1, 2, 3])?;
+    cluster.await_well()?;
+
+    // With the check of the recipe, a client's port 179 doesn't count as a session.
+    let recipe = include_str!("../../../config/bgp/chinthe.toml");
+    let check = &recipe[recipe.find("[[check]]").ok_or("the recipe has a check")?..];
+    for node in cluster.lab.nodes() {
+        let tracked = file(node)?.replace("track = [", "track = [{ check = 'bgp' }, ");
+        change(node, &format!("{tracked}\n{check}"))?;
+    }
+    cluster.await_shares(&[1, 2, 3])?;
+    let _from_port_179 = cluster.on_client(|| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 179)).into())?;
+        socket.connect_timeout(
+            &SocketAddr::from((cluster.addresses(1)[0], ECHO_PORT)).into(),
+            PATIENCE,
+        )?;
+        Ok(socket)
+    })?;
+    switch_sessions(&[1, 3], "disable")?;
+    cluster.await_holder(2)?;
     cluster.await_shares(&[2])?;
+    cluster.await_problem("`bgp`")?;
     switch_sessions(&[1, 3], "enable")?;
     cluster.await_shares(&[1, 2, 3])?;
     cluster.await_well()
