@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
             &secret_file,
             &[&secret[..], b"\n"].concat(),
             0o600,
-            user.ids(),
+            user.owner(),
         )?;
         print_report(&format!(
             "wrote the secret to `{}`\n",

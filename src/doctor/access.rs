@@ -82,6 +82,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             },
         ));
     }
+    if daemon_user.as_ref().and_then(User::name) == Some("nobody") {
+        findings.push(Finding::warning(
+            "the daemon runs as `nobody`, which other services may use, too",
+            format!(
+                "create a user for it: `useradd --system --no-create-home chinthe && chown chinthe: {}`",
+                case.secret_file.display()
+            ),
+        ));
+    }
     let daemon = View {
         unit,
         user: daemon_user,

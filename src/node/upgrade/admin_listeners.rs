@@ -56,12 +56,12 @@ impl AdminListeners {
         }
         if let Some(path) = &config.admin.socket {
             let purpose = Purpose::AdminSocket(path.clone());
-            let owner = user.ids().filter(|_| !inherited.is_trial());
+            let owner = user.owner().filter(|_| !inherited.is_trial());
             let old = inherited
                 .sockets
                 .take(&purpose)
                 .and_then(|old| admin::SocketListener::inherit(old, path, owner).ok());
-            match old.map_or_else(|| admin::bind_socket(path, user.ids()), Ok) {
+            match old.map_or_else(|| admin::bind_socket(path, user.owner()), Ok) {
                 Ok(socket) => {
                     let listener = listeners.socket.insert(socket);
                     copies

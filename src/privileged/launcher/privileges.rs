@@ -114,6 +114,12 @@ impl User {
             .map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
     }
 
+    /// The ids of user and group for the secret and the control socket. `None` leaves them to the
+    /// calling user. Other services run as `nobody`, too, so that user gets no file.
+    pub fn owner(&self) -> Option<(u32, u32)> {
+        self.ids().filter(|_| self.name() != Some("nobody"))
+    }
+
     /// The file itself or a folder above it, if it belongs to this user and the user is not root.
     pub fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
         let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;

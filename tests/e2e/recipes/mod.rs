@@ -125,7 +125,9 @@ fn machines(sandbox: Sandbox, recipe: &str, backends: usize) -> Result<Lab, Box<
         .arg("check")
         .arg(shipped(recipe).join("chinthe.toml"))
         .exit_with(&[0])?;
-    assert!(!findings.contains("warning"), "{findings}");
+    // The machine of the tests may lack the user `chinthe`, which is no part of a recipe.
+    let is_warning = |line: &str| line.contains("warning") && !line.contains("runs as `nobody`");
+    assert!(!findings.lines().any(is_warning), "{findings}");
     let nodes = text.lines().filter(|line| line.starts_with("ha")).count();
     let builder = Lab::builder(sandbox)
         .program(CHINTHE)
