@@ -373,7 +373,7 @@ pub(super) struct ConnectionsArguments {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) target: TargetArguments,
+    pub(super) target: ChangeArguments,
 }
 
 #[derive(Debug, Args)]

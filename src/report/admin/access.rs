@@ -1,5 +1,5 @@
-//! The clients that may change something: every user of the Unix socket, and TCP clients with the
-//! token.
+//! The clients that may change something, or list the connections: every user of the Unix socket,
+//! and TCP clients with the token.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -86,8 +86,8 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// Checks whether the client may change something. Returns the operator, as the log names it, or
-/// the refusal.
+/// Checks whether the client has an operator's rights. Returns the operator, as the log names it,
+/// or the refusal.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
@@ -98,7 +98,7 @@ pub(super) fn authorize<B>(
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
         return Err(forbidden(
-            "web pages of other origins cannot change anything here",
+            "web pages of other origins cannot make this request",
         ));
     }
     let from = match transport {
@@ -106,7 +106,7 @@ pub(super) fn authorize<B>(
         Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
         Transport::Tcp(from) | Transport::Tls(from) => from,
     };
-    let disabled = "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
+    let disabled = "this request is disabled over TCP: set `admin.token_file` on this node and restart it, or use the Unix socket \
                     on the node itself";
     let token = token.ok_or_else(|| forbidden(disabled))?;
     let Some(presented) = request.headers().get(header::AUTHORIZATION) else {

@@ -165,12 +165,14 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
 /// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
     target: &Target,
+    token: Option<&str>,
     service: Option<&str>,
 ) -> Result<(String, ConnectionList), ClientError> {
     let query = service
         .map(|service| format!("?service={}", encode(service)))
         .unwrap_or_default();
-    let json = get(target, &format!("/api/v1/connections{query}"))?;
+    let get = with_token(Request::get(format!("/api/v1/connections{query}")), token);
+    let json = request(REQUEST_TIMEOUT, target, get, String::new())?;
     let list = parse(target, &json)?;
     Ok((json, list))
 }

@@ -119,6 +119,11 @@ async fn answer_path(
                 .await
         }
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
+            // The addresses and ports of clients are personal data, and all that a stranger needs
+            // to aim forged packets at a connection.
+            if let Err(denied) = authorize(&request, client.transport, context.token.as_ref()) {
+                return closing(*denied);
+            }
             operator_api::connections(request.uri().query().unwrap_or_default(), &*context.daemon)
                 .await
         }

@@ -87,19 +87,20 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
         ("GET", "/metrics"),
         ("GET", "/"),
         ("GET", "/api/v1/events"),
+        ("GET", "/api/v1/connections"),
         ("POST", "/api/v1/reload"),
     ];
     for (options, expected) in [
         (
             "node_port = 7781\nnode_access = 'write'",
-            [200, 200, 200, 200],
+            [200, 200, 200, 200, 200],
         ),
         (
             "node_port = 7781\nnode_access = 'read'",
-            [200, 200, 200, 403],
+            [200, 200, 200, 200, 403],
         ),
-        ("node_port = 7781", [200, 403, 403, 403]),
-        ("", [0; 4]),
+        ("node_port = 7781", [200, 403, 403, 403, 403]),
+        ("", [0; 5]),
     ] {
         fs::write(ha1.config(), file(options))?;
         host::prepare(ha1)?;
@@ -113,6 +114,15 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
         ha1.command()
             .args(["events", "--admin", "127.0.0.1"])
             .succeed()?;
+        // The list of clients needs the token, also on the node itself.
+        let connections = || {
+            let mut command = ha1.command();
+            command.args(["connections", "--admin", "127.0.0.1"]);
+            command
+        };
+        let refusal = connections().exit_with(&[1])?;
+        assert!(refusal.contains("a token is required"), "{refusal}");
+        connections().arg("--token-file").arg(&token).succeed()?;
     }
     Ok(())
 }
