@@ -115,10 +115,26 @@ const HELPER_CALLS: &[i64] = &[
 pub(super) fn restrict_daemon() -> io::Result<()> {
     // The log may be root's terminal, and `TIOCSTI` would type commands into it.
     let typing = (libc::SYS_ioctl, 1, SeccompCmpOp::Eq, libc::TIOCSTI as u32);
+    // All other namespaces need a capability, which only a new user namespace could give.
+    let user = libc::CLONE_NEWUSER as u32;
+    let namespace = (
+        libc::SYS_clone,
+        0,
+        SeccompCmpOp::MaskedEq(user.into()),
+        user,
+    );
+    let refusal = |error: i32| SeccompAction::Errno(error as u32);
     apply(
         &REFUSED_CALLS,
-        &[typing],
-        SeccompAction::Errno(libc::EPERM as u32),
+        &[typing, namespace],
+        refusal(libc::EPERM),
+        SeccompAction::Allow,
+    )?;
+    // A filter can't read the flags of `clone3`. With this error a libc falls back to `clone`.
+    apply(
+        &[libc::SYS_clone3],
+        &[],
+        refusal(libc::ENOSYS),
         SeccompAction::Allow,
     )
 }
@@ -192,6 +208,30 @@ mod tests {
     use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
     use super::*;
+
+    #[test]
+    #[expect(
+        unsafe_code,
+        reason = "no library makes these calls with invalid arguments"
+    )]
+    fn the_daemon_can_start_programs_but_gets_no_user_namespace() {
+        // The kernel itself refuses these arguments with EINVAL, so no process starts.
+        let flags = libc::c_long::from(libc::CLONE_NEWUSER | libc::CLONE_FS);
+        let errors = || {
+            [libc::SYS_clone, libc::SYS_clone3].map(|call| {
+                // SAFETY: the call fails before it uses a pointer.
+                unsafe { libc::syscall(call, flags, 0, 0, 0, 0) };
+                io::Error::last_os_error().raw_os_error()
+            })
+        };
+        let attempt = move || {
+            restrict_daemon().unwrap();
+            assert!(Command::new("true").status().unwrap().success());
+            errors()
+        };
+        let errors = thread::scope(|scope| scope.spawn(attempt).join()).unwrap();
+        assert_eq!(errors, [Some(libc::EPERM), Some(libc::ENOSYS)]);
+    }
 
     #[test]
     fn a_helper_gets_an_error_if_it_starts_a_program_reaches_into_a_process_or_writes_a_file() {
