@@ -46,6 +46,11 @@
 //! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack,
 //! so a firewall can drop them. The rules record whether copies are made, and whether any leave.
 //!
+//! The next node gets a copy on the VIP's interface, where its firewall may admit more than on the
+//! interface of the original. So the rules record the interfaces on which the host's firewall admits
+//! clients of a VIP, in the set `admitted`. From any other interface they pass on only TCP segments
+//! whose source has a route through it.
+//!
 //! A node in the ring would answer its own path checks, so the rules send these out. The kernel
 //! would refuse the replies, because their source is one of its own addresses. They get in as
 //! copies through the loopback interface, which firewalls admit. So the rules copy only packets
@@ -67,8 +72,9 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
-    TYPE_IPV4, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
+    Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING,
+    TYPE_INTERFACE_NAME, TYPE_IPV4, TYPE_PROTOCOL, TableName, dump_elements, element,
+    encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, octets, request};
@@ -107,6 +113,8 @@ pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_ST
 const UNUSED_PORT: u16 = 7780;
 /// How long the replies to a path check's packet are admitted. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
+/// How long an interface counts as open after the firewall has admitted a client of a VIP on it.
+const ADMISSION_LIFETIME: Duration = Duration::from_secs(600);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 
@@ -531,6 +539,12 @@ fn place(version: Version, rule: Rule) -> Rule {
         .load_meta(Meta::InputInterface, version.next_register())
 }
 
+/// Continues `rule` for a packet from an interface that the host's firewall may block.
+fn from_doubtful_interface(version: Version, rule: Rule) -> Rule {
+    let elsewhere = place(version, from_network(rule)).not_in_set("places");
+    place(version, elsewhere).not_in_set("admitted")
+}
+
 /// Continues `rule` for a packet that is on its way round the ring.
 fn has_steps_left(version: Version, rule: Rule) -> Rule {
     version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
@@ -664,7 +678,11 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             .only_after_syn()
             .jump("classify")
             .because("a new connection stays on this node"),
+        from_doubtful_interface(version, too_big.clone())
+            .accept()
+            .because("only for this node: its firewall may block this interface"),
         too_big
+            .clone()
             .jump("share")
             .because("'packet too big' can reach any node"),
     ];
@@ -708,6 +726,19 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             .jump("unclaimed"),
     ];
     batch.add_rules("late", &rules);
+
+    batch.add_filter_chain(
+        "input",
+        INPUT,
+        AFTER_FIREWALL,
+        "records where the host's firewall admits clients",
+    );
+    for admitted in [in_ring.clone().only_syn(), too_big] {
+        batch.add_rule(
+            "input",
+            &place(version, admitted).renew_in("admitted", ADMISSION_LIFETIME),
+        );
+    }
 
     batch.add_filter_chain(
         "postrouting",
@@ -840,16 +871,12 @@ fn add_sets(
         moved.interface_name != interface_name(TUNNEL)
     });
     let (kind, length) = version.address;
+    let place = (kind << 6 | TYPE_INTERFACE_NAME, length + 16);
+    batch.add_dynamic_set("admitted", place, None);
     let places = addresses
         .iter()
         .map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
-    batch.add_expiring_set(
-        "places",
-        (kind << 6 | TYPE_INTERFACE_NAME, length + 16),
-        None,
-        places,
-        lifetime,
-    );
+    batch.add_expiring_set("places", place, None, places, lifetime);
     for set in ["sent", "copied"] {
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
     }
@@ -879,10 +906,7 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
         "copy",
         &broadcast.drop().because("each node would start a circle"),
     );
-    // The next node gets the copy on the VIP's interface, where its firewall may admit more.
-    let forged = place(version, from_network(to(version, "on_link")))
-        .not_in_set("places")
-        .only_without_reverse_path();
+    let forged = from_doubtful_interface(version, Rule::new()).only_without_reverse_path();
     batch.add_rule(
         "copy",
         &forged

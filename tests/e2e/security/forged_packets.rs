@@ -29,7 +29,9 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_with_a_routed_vip)
         .rewrites_packets()
         .heavy(),
-    test_fn!(the_ring_takes_no_forged_source_from_another_network).rewrites_packets(),
+    test_fn!(the_ring_takes_only_real_segments_from_a_blocked_network).rewrites_packets(),
+    test_fn!(the_ring_of_a_routed_vip_takes_only_real_segments_from_a_blocked_network)
+        .rewrites_packets(),
     test_fn!(the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside),
 ];
 
@@ -70,8 +72,8 @@ const PORTS: [(u16, u16); 12] = [
     (SERVICE, 61_000),
 ];
 
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
+pub(super) const SYN: u8 = 0x02;
+pub(super) const ACK: u8 = 0x10;
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {
@@ -130,32 +132,47 @@ impl Packet {
     }
 
     fn with_ip_header(&self, protocol: u8, segment: &[u8]) -> Vec<u8> {
-        let length = segment.len() as u8;
-        if self.destination.is_ipv6() {
-            return [
-                &[0x60, 0, 0, 0, 0, length, protocol, self.ttl][..],
-                &self.addresses(),
-                segment,
-            ]
-            .concat();
-        }
-        let start = [0x45, 0, 0, 20 + length, 0, 0, 0, 0, self.ttl, protocol];
-        let sum = checksum(&[&start[..], &self.addresses()].concat());
-        [&start[..], &sum, &self.addresses(), segment].concat()
+        ip_packet(self.source, self.destination, self.ttl, protocol, segment)
     }
 
     fn addresses(&self) -> Vec<u8> {
-        let octets = |address| match address {
-            IpAddr::V4(address) => address.octets().to_vec(),
-            IpAddr::V6(address) => address.octets().to_vec(),
-        };
         [octets(self.source), octets(self.destination)].concat()
     }
 }
 
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// Puts an IP header in front of a segment of up to 235 bytes.
+pub(super) fn ip_packet(
+    source: IpAddr,
+    destination: IpAddr,
+    ttl: u8,
+    protocol: u8,
+    segment: &[u8],
+) -> Vec<u8> {
+    let length = segment.len() as u8;
+    let addresses = [octets(source), octets(destination)].concat();
+    if destination.is_ipv6() {
+        return [
+            &[0x60, 0, 0, 0, 0, length, protocol, ttl][..],
+            &addresses,
+            segment,
+        ]
+        .concat();
+    }
+    let start = [0x45, 0, 0, 20 + length, 0, 0, 0, 0, ttl, protocol];
+    let sum = checksum(&[&start[..], &addresses].concat());
+    [&start[..], &sum, &addresses, segment].concat()
+}
+
 /// The Internet checksum (RFC 1071) of an even number of bytes. It is never 0, which means "none"
 /// in UDP.
-fn checksum(bytes: &[u8]) -> [u8; 2] {
+pub(super) fn checksum(bytes: &[u8]) -> [u8; 2] {
     let sum: u32 = bytes
         .chunks(2)
         .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])))
@@ -164,17 +181,17 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
 }
 
 /// Sends from the hub, which has a link to each node.
-struct Stranger([Socket; 2]);
+pub(super) struct Stranger([Socket; 2]);
 
 impl Stranger {
-    fn new() -> io::Result<Self> {
+    pub(super) fn new() -> io::Result<Self> {
         let open = |domain| Socket::new(domain, Type::RAW, Some(libc::IPPROTO_RAW.into()));
         Ok(Self([open(Domain::IPV4)?, open(Domain::IPV6)?]))
     }
 
     /// Sends an IP packet to the MAC address of `node`. The destination in its header can be
     /// another address.
-    fn send(&self, packet: &[u8], node: IpAddr) -> io::Result<()> {
+    pub(super) fn send(&self, packet: &[u8], node: IpAddr) -> io::Result<()> {
         self.0[usize::from(node.is_ipv6())]
             .send_to(packet, &SocketAddr::new(node, 0).into())
             .map(drop)
@@ -421,10 +438,20 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     Ok(())
 }
 
+fn the_ring_takes_only_real_segments_from_a_blocked_network(sandbox: Sandbox) -> Outcome {
+    attack_from_blocked_network(sandbox, None)
+}
+
+fn the_ring_of_a_routed_vip_takes_only_real_segments_from_a_blocked_network(
+    sandbox: Sandbox,
+) -> Outcome {
+    attack_from_blocked_network(sandbox, Some(Speaker::Bird))
+}
+
 /// A firewall may drop all packets from one interface. Through the ring they would arrive on
 /// another one.
-fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = start(sandbox, None, "active = 'all'")? else {
+fn attack_from_blocked_network(sandbox: Sandbox, speaker: Option<Speaker>) -> Outcome {
+    let Some(cluster) = start(sandbox, speaker, "active = 'all'")? else {
         return Ok(());
     };
     cluster.await_shares(&[1, 2, 3])?;
@@ -444,17 +471,21 @@ fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Out
         .command("sh")
         .args(["-ec", &addresses(2)])
         .succeed()?;
+    ha1.machine()
+        .command("nft")
+        .arg(
+            "insert rule inet firewall input iifname side drop; \
+              insert rule inet firewall input icmpv6 type nd-neighbor-solicit accept",
+        )
+        .succeed()?;
     let on_other_nodes = Capture::on_interfaces(&cluster.lab.nodes()[1..])?;
     let versions = [
         ["10.0.100.77", "10.7.0.1", "10.7.0.2"],
         ["fd00:100::77", "fd07::1", "fd07::2"],
     ];
     for (destination, [forged, real, node]) in cluster.vip.into_iter().zip(versions) {
-        let kind = Kind::Tcp {
-            flags: ACK,
-            ports: (40_000, SERVICE),
-        };
-        let packet = |source: &str, number| {
+        let ports = (40_000, SERVICE);
+        let packet = |source: &str, kind, number| {
             source.parse().map(|source| {
                 Packet {
                     source,
@@ -465,7 +496,13 @@ fn the_ring_takes_no_forged_source_from_another_network(sandbox: Sandbox) -> Out
                 .encode(number)
             })
         };
-        let packets = [packet(forged, 0)?, packet(real, 1)?];
+        // A SYN that the firewall drops must not open the interface for the other packets.
+        let packets = [
+            packet(real, Kind::Tcp { flags: SYN, ports }, 2)?,
+            packet(real, Kind::PacketTooBig, 3)?,
+            packet(forged, Kind::Tcp { flags: ACK, ports }, 0)?,
+            packet(real, Kind::Tcp { flags: ACK, ports }, 1)?,
+        ];
         let node = node.parse()?;
         // A real client of that network keeps its connections.
         let mut seen = BTreeSet::new();
