@@ -17,7 +17,7 @@
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only three rules. They lead to `unmatched`,
+//! Each packet passes `track`, so that chain has only four rules. They lead to `unmatched`,
 //! `too_early` and `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
@@ -100,8 +100,8 @@ const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// The longest time between two packets of a client that waits for an acknowledgement: TCP's
 /// longest retransmission timeout on Linux.
 pub(super) const LONGEST_RETRANSMISSION: Duration = Duration::from_secs(120);
-/// The size of the sets `unknown4` and `unknown6`. A stranger can fill them, and the forwarder reads
-/// them twice a second. That also limits `lost4` and `lost6`, to about 250,000 elements.
+/// The size of the sets `unknown4` and `unknown6`. A stranger can fill them, and the forwarder
+/// reads them twice a second. That also limits `lost4` and `lost6`, to about 250,000 elements.
 const MAX_UNKNOWN: u32 = 1024;
 
 /// The first DNAT and the first SNAT count, so these chains have the lowest priority that the
@@ -239,9 +239,8 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
 
 /// Adds the sets of an IP version. Returns whether it has a frontend.
 fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool {
-    let listening: BTreeSet<SocketAddr> =
-        frontends.iter().map(|frontend| frontend.address).collect();
-    let backends: BTreeSet<SocketAddr> = frontends
+    let listening: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
+    let backends = frontends
         .iter()
         .flat_map(|frontend| &frontend.all_backends)
         .copied()
@@ -274,16 +273,13 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
 /// them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let address = frontend.address;
-    let version = Version::of(frontend.address.ip());
-    let to = tcp_packet(version).bytes_are(
+    let version = Version::of(address.ip());
+    let to = version.packet().only_syn().bytes_are(
         Header::Network,
         version.destination_offset,
         &octets(address.ip()),
     );
-    let to = to
-        .destination_port_is(address.port())
-        .load_tcp_flags()
-        .has_any(&[SYN]);
+    let to = to.destination_port_is(address.port());
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.usable_backends())
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
@@ -341,12 +337,15 @@ fn add_tracking_rules(batch: &mut Batch) {
     };
     let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let too_early = flags(from(&FROM_BACKEND, early(Rule::new()))).has_none(&[SYN]);
+    // A forged SYN can replace a connection's entry with one whose handshake never completes.
+    let misplaced = flags(from(&FROM_CLIENT, early(Rule::new()))).has_none(&[SYN | RST]);
     let ending = with(FIN | RST).jump("ending");
     batch.add_rule("track_from_here", &ending);
     batch.add_rules(
         "track",
         &[
             unknown(Rule::new()).jump("unmatched"),
+            misplaced.jump("unmatched"),
             too_early.jump("too_early"),
             ending,
         ],

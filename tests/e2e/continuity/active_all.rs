@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{self};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV6};
+use socket2::{Domain, Socket, Type};
 
 use crate::support::active_cluster::{Cluster, ECHO_PORT, config, echo};
 use crate::support::firewall::save_rules;
@@ -13,6 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker, on_hub};
+use crate::support::reload::{change, file};
 use crate::support::scene::{self, PATIENCE, VIP};
 
 pub(super) const TESTS: &[Test] = &[
@@ -394,13 +396,11 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
         change(node, &format!("{tracked}\n{check}"))?;
     }
     cluster.await_shares(&[1, 2, 3])?;
+    let ha1 = SocketAddr::from((cluster.addresses(1)[0], ECHO_PORT));
     let _from_port_179 = cluster.on_client(|| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 179)).into())?;
-        socket.connect_timeout(
-            &SocketAddr::from((cluster.addresses(1)[0], ECHO_PORT)).into(),
-            PATIENCE,
-        )?;
+        socket.connect_timeout(&ha1.into(), PATIENCE)?;
         Ok(socket)
     })?;
     switch_sessions(&[1, 3], "disable")?;

@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{
+    ConfigSource, Lab, LabError, Machine, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
@@ -35,13 +37,14 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_that_forwards_nothing_is_named),
     test_fn!(a_rule_that_translates_first_and_a_backend_on_a_node_are_named),
     test_fn!(proxied_connections_continue_while_a_forwarded_service_comes_and_goes),
-    test_fn!(a_port_that_the_backend_has_in_time_wait_serves_another_client),
-    test_fn!(clients_with_the_same_ports_keep_their_connections_in_a_flush),
+    test_fn!(a_port_that_the_backend_has_in_time_wait_serves_another_client).rewrites_packets(),
+    test_fn!(connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_brain),
+    test_fn!(clients_with_the_same_ports_keep_their_connections_in_a_flush).rewrites_packets(),
     test_fn!(a_client_can_end_its_direction_while_its_entry_is_missing),
     test_fn!(the_holders_own_resets_do_not_reach_a_connection_without_an_entry),
-    test_fn!(a_new_forwarder_prefers_the_copies_to_the_kernels_guesses),
+    test_fn!(a_new_forwarder_gets_flushed_entries_back_from_the_other_node),
     test_fn!(connections_continue_after_a_flush_of_both_rules_and_entries),
-    test_fn!(a_connection_that_no_node_knows_finds_its_only_backend),
+    test_fn!(a_connection_that_no_node_has_gets_a_reset),
     test_fn!(a_client_on_a_backup_node_keeps_its_connections),
 ];
 
@@ -697,9 +700,17 @@ fn the_holders_own_resets_do_not_reach_a_connection_without_an_entry(sandbox: Sa
     Ok(echo(&stream)?)
 }
 
-/// Both clients have the same port. The second one sends first, so the kernel gives it the source
-/// port of the other one.
-fn a_new_forwarder_prefers_the_copies_to_the_kernels_guesses(sandbox: Sandbox) -> Outcome {
+/// Waits until the rules of a node have dropped a packet to this port that fits no conntrack entry.
+fn await_unknown_packet(lab: &Lab, node: &Node, port: u16) -> Outcome {
+    let element = format!(" . {VIP} . {port} timeout 2m");
+    let is_recorded =
+        || nft(node.machine(), &["list", "ruleset"]).is_ok_and(|rules| rules.contains(&element));
+    Ok(lab.wait_for("a packet without an entry", PATIENCE, is_recorded)?)
+}
+
+/// Both clients have the same port. The second one sends first, and must not get the source port of
+/// the other one.
+fn a_new_forwarder_gets_flushed_entries_back_from_the_other_node(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
@@ -714,21 +725,8 @@ fn a_new_forwarder_prefers_the_copies_to_the_kernels_guesses(sandbox: Sandbox) -
     let mut second = connect("web2")?;
     await_copies(&scene.lab, "ha2", 2)?;
     let forwarder = flush_unnoticed(&scene.lab, scene.node("ha1")?)?;
-    // The backend's answer to the first segment completes the wrong entry.
     second.write_all(b"a")?;
-    let list = || {
-        scene
-            .node("ha1")
-            .ok()?
-            .machine()
-            .command("conntrack")
-            .args(["-L", "-p", "tcp", "--sport", "20000"])
-            .succeed()
-            .ok()
-    };
-    scene.lab.wait_for("a wrong entry", PATIENCE, || {
-        list().is_some_and(|list| list.contains("ASSURED"))
-    })?;
+    await_unknown_packet(&scene.lab, scene.node("ha1")?, 81)?;
     kill_process(forwarder, Signal::KILL)?;
     echo(&second)?;
     Ok(echo(&first)?)
@@ -757,15 +755,7 @@ fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox
         .command("conntrack")
         .arg("--flush")
         .succeed()?;
-    // The kernel guesses a backend for the next packet of each connection.
-    scene.lab.wait_for("new entries", PATIENCE, || {
-        let entries = ha1
-            .machine()
-            .command("conntrack")
-            .args(["--dump", "--proto", "tcp"])
-            .succeed();
-        entries.is_ok_and(|entries| entries.lines().count() >= CONNECTIONS / 2)
-    })?;
+    await_unknown_packet(&scene.lab, ha1, SESSIONS_PORT)?;
     kill_process(forwarder, Signal::CONT)?;
     let survivors = sessions.finish();
     assert_eq!(survivors.survived, survivors.all);
@@ -821,9 +811,34 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
     Ok(())
 }
 
-/// The kernel guesses the backend, as it does for a connection that was too young for a copy when
-/// its holder died.
-fn a_connection_that_no_node_knows_finds_its_only_backend(sandbox: Sandbox) -> Outcome {
+/// The other node forwards the connections meanwhile, so their sequence numbers leave the window
+/// that the first holder's conntrack knows. The first holder keeps the VIP all the time.
+fn connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_brain(
+    sandbox: Sandbox,
+) -> Outcome {
+    let scene = start_with_echo(sandbox)?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let ha2 = scene.node("ha2")?;
+    let stream = connect_from(lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    await_copies(lab, "ha2", 1)?;
+    ha1.machine().cut_off(true)?;
+    lab.wait_for("the second holder", PATIENCE, || {
+        scene::has_vip(ha2.machine())
+    })?;
+    (0..100).try_for_each(|_| echo(&stream))?;
+    lab.wait_for("the end of the replication", PATIENCE, || {
+        sum(ha2, "chinthe_cluster_members", &["state=\"dead\""]).is_ok_and(|dead| dead > 0.5)
+    })?;
+    ha1.machine().cut_off(false)?;
+    lab.wait_for("the second holder to yield", PATIENCE, || {
+        !scene::has_vip(ha2.machine())
+    })?;
+    Ok((0..100).try_for_each(|_| echo(&stream))?)
+}
+
+/// That also happens to a connection that was too young for a replica when its holder died.
+fn a_connection_that_no_node_has_gets_a_reset(sandbox: Sandbox) -> Outcome {
     let scene = start_with_echo(sandbox)?;
     let stream = scene
         .lab
@@ -839,7 +854,11 @@ fn a_connection_that_no_node_knows_finds_its_only_backend(sandbox: Sandbox) -> O
         .wait_for("new clients to be served", PATIENCE, || {
             scene.client.answered_since(since)
         })?;
-    Ok(echo(&stream)?)
+    assert_eq!(
+        echo(&stream).map_err(|error| error.kind()),
+        Err(io::ErrorKind::ConnectionReset)
+    );
+    Ok(())
 }
 
 /// The backup gets copies of its own connections, which must not replace the entries of its

@@ -1,11 +1,12 @@
 //! `chinthe init`: from one command on each node to a cluster that serves.
 
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::Command;
 
 use chinthe_lab::{Node, Sandbox};
+use chinthe_privileged::launcher::privileges::User;
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -55,6 +56,8 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
     );
     assert!(!printed.contains(fs::read_to_string(&secret)?.trim()));
     assert_eq!(fs::metadata(&secret)?.permissions().mode() & 0o777, 0o600);
+    let nobody = nix::unistd::User::from_name("nobody")?.map(|user| user.uid.as_raw());
+    assert_ne!(Some(fs::metadata(&secret)?.uid()), nobody);
 
     init(ha2, ARGUMENTS).stdin(File::open(&secret)?).succeed()?;
     assert!(
@@ -72,6 +75,14 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
         node.start()?;
     }
     let is_healthy = |node: &Node| node.command().arg("status").succeed().is_ok();
+    lab.wait_for("the admin socket", PATIENCE, || scene::is_ready(ha1))?;
+    let socket = fs::metadata(ha1.machine().run_folder().join("admin.sock"))?;
+    assert_ne!(Some(socket.uid()), nobody);
+    let runs_as_nobody = User::find(None)?.name() == Some("nobody");
+    assert!(
+        !runs_as_nobody || printed.contains("useradd --system"),
+        "{printed}"
+    );
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
         has_vip(ha1.machine()) && is_healthy(ha1) && is_healthy(ha2)
     })?;

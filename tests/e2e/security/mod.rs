@@ -3,6 +3,7 @@
 mod admin_access;
 mod forged_packets;
 mod hostile_daemon;
+mod open_connections;
 mod privileges;
 mod secrets;
 mod strangers;
@@ -14,6 +15,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     privileges::TESTS,
     hostile_daemon::TESTS,
     forged_packets::TESTS,
+    open_connections::TESTS,
     strangers::TESTS,
     secrets::TESTS,
 ];
