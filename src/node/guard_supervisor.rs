@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::setup::instance::Instance;
 use chinthe_config::{
     ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts,
     VipAddress,
@@ -15,9 +16,7 @@ use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport
 use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
-use chinthe_privileged::guard::{
-    Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock,
-};
+use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner, clock};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};

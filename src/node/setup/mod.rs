@@ -3,6 +3,7 @@
 pub(crate) mod errors;
 #[cfg(test)]
 pub(crate) mod example;
+pub(crate) mod instance;
 pub(crate) mod kernel;
 pub(crate) mod listeners;
 pub(crate) mod settings;

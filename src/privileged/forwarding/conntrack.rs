@@ -271,22 +271,17 @@ impl ConntrackEntry {
     /// Reads an event. `None` if it is about something else, or repeats an earlier event.
     fn of_event(event: &Message<'_>) -> Option<Self> {
         let entry = Self::read(event.body)?;
-        match event.kind {
-            IPCTNL_MSG_CT_NEW => Some(entry),
+        let state = match event.kind {
+            IPCTNL_MSG_CT_NEW => entry.state,
             // The end had an event of its own. By now the same client port can have a new
             // connection.
-            IPCTNL_MSG_CT_DELETE if entry.state == EntryState::Ended => None,
+            IPCTNL_MSG_CT_DELETE if entry.state == EntryState::Ended => return None,
             // Port 0 is the kernel's.
-            IPCTNL_MSG_CT_DELETE if event.port == 0 => Some(Self {
-                state: EntryState::Expired,
-                ..entry
-            }),
-            IPCTNL_MSG_CT_DELETE => Some(Self {
-                state: EntryState::Deleted,
-                ..entry
-            }),
-            _ => None,
-        }
+            IPCTNL_MSG_CT_DELETE if event.port == 0 => EntryState::Expired,
+            IPCTNL_MSG_CT_DELETE => EntryState::Deleted,
+            _ => return None,
+        };
+        Some(Self { state, ..entry })
     }
 
     /// Reads an entry without the netlink header.

@@ -32,8 +32,8 @@ const BULK_SYNC_LAG: Duration = Duration::from_secs(2);
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// For this time after a release, a node still reports the ends of its connections: it reads the
-/// last conntrack events late, and the ring passes it some more packets. It also reports its hold to
-/// peers that it couldn't reach meanwhile.
+/// last conntrack events late, and the ring passes it some more packets. It also reports its hold
+/// to peers that it couldn't reach meanwhile.
 const RELEASE_TIME: Duration = Duration::from_secs(5);
 
 /// What the kernel has to change.
@@ -117,7 +117,8 @@ struct Known {
     began: Option<Instant>,
     /// The other nodes don't have it yet.
     is_young: bool,
-    /// The forwarder has restarted the entry's timeout, as the connection's holder or former holder.
+    /// The forwarder has restarted the entry's timeout, as the connection's holder or former
+    /// holder.
     is_renewed: bool,
 }
 
@@ -176,7 +177,7 @@ impl Replica {
         // Replicas stay until the holder ends them, because its configuration may still have the
         // service.
         let is_removed = |key: &&Key| {
-            self.held.contains(&key.frontend.ip())
+            self.holds(**key)
                 && self.frontends.contains(&key.frontend)
                 && !frontends.contains(&key.frontend)
         };
@@ -215,7 +216,7 @@ impl Replica {
     pub fn handle_entry(&mut self, entry: &Entry, now: Instant) {
         let Entry { connection, state } = *entry;
         let key = connection.key();
-        let is_held = self.held.contains(&key.frontend.ip());
+        let is_held = self.holds(key);
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
@@ -265,28 +266,25 @@ impl Replica {
     /// The kernel may have sent an event with the reason meanwhile. So the caller handles the
     /// waiting events, and then each of these connections as expired or deleted.
     pub fn handle_dump(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
-        let open = || {
-            entries
-                .iter()
-                .filter(|entry| entry.state == EntryState::Open)
+        let in_state = |state| entries.iter().filter(move |entry| entry.state == state);
+        let keys = |state| -> HashSet<Key> {
+            in_state(state)
+                .map(|entry| entry.connection.key())
+                .collect()
         };
         if self.needs_ended() {
-            let ended = entries
-                .iter()
-                .filter(|entry| entry.state == EntryState::Ended);
-            let ended = ended.map(|entry| entry.connection.key()).collect();
             self.recovery = Some(Recovery {
                 until: now + RECOVERY_TIME,
-                ended,
+                ended: keys(EntryState::Ended),
             });
         }
         let had_dump = std::mem::replace(&mut self.has_dump, true);
-        for Entry { connection, .. } in open() {
+        for Entry { connection, .. } in in_state(EntryState::Open) {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
             self.begin(Known::new(*connection, began), had_dump && began.is_some());
         }
-        let dumped: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
+        let dumped = keys(EntryState::Open);
         self.open
             .iter()
             .filter(|(key, _)| !dumped.contains(key))
@@ -334,7 +332,7 @@ impl Replica {
     /// it yet.
     fn begin(&mut self, known: Known, is_new: bool) {
         let connection = known.connection;
-        let key = known.connection.key();
+        let key = connection.key();
         // Other software on this host translates addresses, too.
         if self.has(&connection) || !self.frontends.contains(&key.frontend) {
             return;
@@ -370,7 +368,7 @@ impl Replica {
     }
 
     fn send_connection(&mut self, connection: Connection) {
-        if !self.held.contains(&connection.frontend.ip()) {
+        if !self.holds(connection.key()) {
             self.moved.push_back(connection.key());
         }
         self.send_to_peers(&Change::Open(connection));
@@ -467,8 +465,7 @@ impl Replica {
                             .is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
-                    self.insert(Known::new(connection, None));
-                    self.kernel_changes.push(KernelChange::Add(connection));
+                    self.add_replica(connection);
                     if is_held && bulk_sync.is_none() {
                         // This node's last bulk sync may have removed the connection from a third
                         // node.
@@ -487,16 +484,13 @@ impl Replica {
                     // nodes.
                     self.bulk_sync_at.get_or_insert(now);
                 }
-                let is_absent = |key: &Key| {
+                let is_absent = |known: &Known| {
+                    let key = known.connection.key();
                     let ip = key.frontend.ip();
-                    peer.held.contains(&ip) && !self.held.contains(&ip) && !synced.contains(key)
+                    peer.held.contains(&ip) && !self.held.contains(&ip) && !synced.contains(&key)
                 };
-                let mut absent: Vec<Known> = self
-                    .open
-                    .iter()
-                    .filter(|(key, _)| is_absent(key))
-                    .map(|(_, known)| *known)
-                    .collect();
+                let mut absent: Vec<Known> =
+                    self.open.values().copied().filter(is_absent).collect();
                 // The simulator needs the same order in each run.
                 absent.sort_unstable_by_key(|known| known.connection);
                 for known in absent {
@@ -517,9 +511,8 @@ impl Replica {
             .recovery
             .as_ref()
             .is_some_and(|recovery| !recovery.ended.contains(&key));
-        if is_lost && self.held.contains(&key.frontend.ip()) && !self.has_key(key) {
-            self.insert(Known::new(connection, None));
-            self.kernel_changes.push(KernelChange::Add(connection));
+        if is_lost && self.holds(key) && !self.has_key(key) {
+            self.add_replica(connection);
             // This node's bulk sync may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));
         }
@@ -607,11 +600,7 @@ impl Replica {
 
     /// The time until the slowest peer confirms a change.
     pub(super) fn delay(&self, now: Instant) -> Duration {
-        let streams = self
-            .peers
-            .values()
-            .filter_map(|peer| peer.outgoing.as_ref());
-        streams
+        self.streams()
             .map(|stream| stream.delay(now))
             .max()
             .unwrap_or_default()
@@ -630,11 +619,7 @@ impl Replica {
 
     /// The number of changes that the slowest peer has not confirmed.
     pub(super) fn unconfirmed(&self) -> usize {
-        let peers = self
-            .peers
-            .values()
-            .filter_map(|peer| peer.outgoing.as_ref());
-        peers.map(Outgoing::unconfirmed).max().unwrap_or(0)
+        self.streams().map(Outgoing::unconfirmed).max().unwrap_or(0)
     }
 
     /// Whether a connection may still be young.
@@ -674,8 +659,9 @@ impl Replica {
 
     /// Restarts the timeout of an open connection's entry.
     pub(super) fn renew(&mut self, key: Key) {
+        let is_held = self.holds(key);
         if let Some(known) = self.open.get_mut(&key) {
-            known.is_renewed |= self.held.contains(&key.frontend.ip());
+            known.is_renewed |= is_held;
             self.kernel_changes.push(KernelChange::Renew(key));
         }
     }
@@ -685,9 +671,9 @@ impl Replica {
         if let Some(known) = self.open.remove(&key) {
             self.count(&known.connection).open -= 1;
             if !known.is_young {
-                self.recovery
-                    .iter_mut()
-                    .for_each(|recovery| _ = recovery.ended.insert(key));
+                if let Some(recovery) = &mut self.recovery {
+                    recovery.ended.insert(key);
+                }
                 self.send_to_peers(&Change::Closed(key));
             }
         }
@@ -715,6 +701,23 @@ impl Replica {
             open: 0,
             begun: 0,
         })
+    }
+
+    fn streams(&self) -> impl Iterator<Item = &Outgoing> {
+        self.peers
+            .values()
+            .filter_map(|peer| peer.outgoing.as_ref())
+    }
+
+    /// Whether this node holds the VIP of a connection.
+    fn holds(&self, key: Key) -> bool {
+        self.held.contains(&key.frontend.ip())
+    }
+
+    /// Stores a connection of another node, and adds it to the kernel.
+    fn add_replica(&mut self, connection: Connection) {
+        self.insert(Known::new(connection, None));
+        self.kernel_changes.push(KernelChange::Add(connection));
     }
 
     fn send_to_peers(&mut self, change: &Change) {

@@ -66,9 +66,8 @@ impl Rules {
         if let Err(error) = installed {
             let hint =
                 "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)";
-            let reason = format!("the kernel refused the rules: {error}");
             self.missing = Some(Missing {
-                reason,
+                reason: format!("the kernel refused the rules: {error}"),
                 hint: hint.into(),
             });
         }

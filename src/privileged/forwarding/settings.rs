@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-use nix::ifaddrs::getifaddrs;
-
-use chinthe_config::{Config, Forward, interface_setting};
+use chinthe_config::{Config, Forward, interface_setting, interfaces};
 
 use super::protocol::Missing;
 
@@ -71,14 +69,8 @@ pub fn conntrack_setting(name: &str) -> Option<u64> {
 
 /// The addresses of this host's interfaces; none if they can't be read.
 pub(super) fn own_addresses() -> BTreeSet<IpAddr> {
-    let addresses = getifaddrs()
+    let addresses = interfaces::list()
         .into_iter()
-        .flatten()
-        .filter_map(|interface| interface.address);
-    addresses
-        .filter_map(|address| {
-            let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
-            ipv4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
-        })
-        .collect()
+        .flat_map(|interface| interface.addresses);
+    addresses.map(|address| address.addr()).collect()
 }

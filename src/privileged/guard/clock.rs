@@ -3,6 +3,7 @@
 
 use std::io;
 
+use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::time::{ClockId, clock_gettime};
 
 use chinthe_core::Time;
@@ -40,18 +41,14 @@ pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
 
 /// Locks the memory of this process, so that it never waits for a disk. Works only without a limit
 /// on locked memory: with a limit, a later allocation could fail.
-#[allow(unsafe_code)]
 pub fn lock_memory() -> io::Result<()> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock);
     if limit.current.is_some() {
         return Err(io::Error::other("RLIMIT_MEMLOCK is set"));
     }
-    // SAFETY: the call does not access memory.
-    if unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) } == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    Ok(mlockall(
+        MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT,
+    )?)
 }
 
 /// Returns the free pages of the heap to the kernel. Parsing a large configuration leaves more of

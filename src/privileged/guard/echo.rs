@@ -33,7 +33,7 @@ pub(super) struct Echo {
 impl Echo {
     pub(super) fn open(interface: &str, with_ipv6: bool) -> io::Result<Self> {
         let open = |domain, protocol| {
-            let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+            let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
             socket.bind_device(Some(interface.as_bytes()))?;
             Ok::<_, io::Error>(socket)
         };

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use socket2::SockFilter;
 
 /// How many bytes of a packet the guard reads.
@@ -23,14 +24,14 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
     const SOLICITATION: u32 = 135;
     const ADVERTISEMENT: u32 = 136;
     [
-        load_byte(6),
+        load(BPF_B, 6),
         skip_unless(ICMPV6, 7),
-        load_byte(40),
+        load(BPF_B, 40),
         skip_unless(ADVERTISEMENT, 1),
         accept(MAX_PACKET as u32),
         skip_unless(SOLICITATION, 3),
         // No other address on the local network begins with four zeros.
-        load_word(8),
+        load(BPF_W, 8),
         skip_unless(0, 1),
         accept(MAX_PACKET as u32),
         accept(0),
@@ -42,9 +43,9 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
 pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
     // A probe has no sender's address. Then the target's counts.
     let mut filter = vec![
-        load_word(ARP_SENDER),
+        load(BPF_W, ARP_SENDER),
         skip_unless(0, 1),
-        load_word(ARP_TARGET),
+        load(BPF_W, ARP_TARGET),
     ];
     for address in addresses {
         if let IpAddr::V4(address) = address {
@@ -59,38 +60,19 @@ pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
     }
 }
 
-fn load_byte(offset: u32) -> SockFilter {
-    SockFilter::new(
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16,
-        0,
-        0,
-        offset,
-    )
-}
-
-/// Loads four bytes as a number in the network's byte order.
-fn load_word(offset: u32) -> SockFilter {
-    SockFilter::new(
-        (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16,
-        0,
-        0,
-        offset,
-    )
+/// Loads a byte (`BPF_B`) or four bytes (`BPF_W`) of the packet.
+fn load(size: u32, offset: u32) -> SockFilter {
+    SockFilter::new((BPF_LD | size | BPF_ABS) as u16, 0, 0, offset)
 }
 
 /// Skips the next instructions, `count` of them, unless the loaded number is `value`.
 fn skip_unless(value: u32, count: u8) -> SockFilter {
-    SockFilter::new(
-        (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
-        0,
-        count,
-        value,
-    )
+    SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, count, value)
 }
 
 /// Accepts the first `length` bytes of the packet. Zero drops it.
 fn accept(length: u32) -> SockFilter {
-    SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, length)
+    SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, length)
 }
 
 /// The indexes of the packets that a socket with this filter receives.

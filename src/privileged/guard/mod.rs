@@ -27,7 +27,6 @@ pub mod clock;
 mod echo;
 mod fence;
 mod filter;
-mod instance;
 mod neighbours;
 mod own_packets;
 mod process;
@@ -53,7 +52,6 @@ use chinthe_core::guard::Report;
 
 pub use crate::netlink::SpareOwner;
 
-pub use self::instance::Instance;
 pub use self::protocol::{GuardConfig, Order};
 
 /// How long the daemon waits for the guard's answer during its own start.

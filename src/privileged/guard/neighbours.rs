@@ -8,11 +8,12 @@ use std::task::{Context, Poll};
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SocketAddrAny, recvfrom};
-use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
+use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
 use super::filter::{self, MAX_PACKET};
 use crate::launcher::channel::async_socket;
+use crate::netlink::Version;
 use chinthe_core::Mac;
 use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
@@ -21,7 +22,6 @@ use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 const MAX_READS: usize = 256;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
-const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
@@ -141,11 +141,7 @@ impl Neighbours {
 
     /// Sends the datagram of the [`spread_check`] to the holder of a VIP.
     pub(super) fn send_spread_check(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
-        let ethertype = if vip.is_ipv4() {
-            ETHERTYPE_IPV4
-        } else {
-            ETHERTYPE_IPV6
-        };
+        let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
         self.arp
             .get_ref()
             .send(ethertype, &spread_check::packet(vip), holder)
@@ -213,8 +209,7 @@ impl PacketSocket {
     /// Opens a socket that receives the packets that `filter` accepts; all packets if it is empty.
     fn open(interface: u32, ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
         // Without a protocol it receives nothing until the filter is attached.
-        let kind = Type::DGRAM.nonblocking().cloexec();
-        let socket = Socket::new(Domain::PACKET, kind, Some(Protocol::from(0)))?;
+        let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
         if !filter.is_empty() {
             socket.attach_filter(filter)?;
         }
@@ -268,7 +263,7 @@ impl PacketSocket {
 /// Joins the multicast groups of all IPv6 addresses, so that switches and this machine let other
 /// machines' probes pass.
 fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
-    let socket = Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None).ok()?;
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None).ok()?;
     for vip in vips {
         if let IpAddr::V6(vip) = vip {
             // Without IPv6 on this interface the node can't have the VIP.

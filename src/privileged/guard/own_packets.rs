@@ -11,7 +11,6 @@ use std::time::Duration;
 use crate::netlink::Version;
 use crate::netlink::nf_tables::{Batch, Family, OUTPUT, POSTROUTING, TableName};
 use crate::netlink::rule::Header;
-use chinthe_config::Transport;
 use chinthe_config::options::PEER_PORT;
 use chinthe_wire::beacon;
 
@@ -45,19 +44,12 @@ pub(super) fn table(name: &TableName) -> Batch {
         let changed = version.named("changed");
         batch.add_dynamic_set(&sources, version.with_port(), None);
         batch.add_dynamic_set(&changed, version.address, None);
-        let message =
-            version
-                .packet()
-                .protocol_is(Transport::Udp.number())
-                .load(Header::Transport, 2, 2, 0);
+        let message = version.packet().only_udp().load(Header::Transport, 2, 2, 0);
         // A forwarded packet has no socket.
         let message = message
             .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
             .only_to_socket_of_program();
-        let source =
-            version
-                .source(message.clone())
-                .load(Header::Transport, 0, 2, version.next_register());
+        let source = version.source_and_port(message.clone(), 0);
         let record_change = |rule| version.destination(rule).renew_in(&changed, LIFETIME);
         batch.add_rule("output", &source.clone().renew_in(&sources, LIFETIME));
         batch.add_rule(

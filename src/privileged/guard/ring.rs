@@ -47,9 +47,9 @@
 //! so a firewall can drop them. The rules record whether copies are made, and whether any leave.
 //!
 //! The next node gets a copy on the VIP's interface, where its firewall may admit more than on the
-//! interface of the original. So the rules record the interfaces on which the host's firewall admits
-//! clients of a VIP, in the set `admitted`. From any other interface they pass on only TCP segments
-//! whose source has a route through it.
+//! interface of the original. So the rules record the interfaces on which the host's firewall
+//! admits clients of a VIP, in the set `admitted`. From any other interface they pass on only TCP
+//! segments whose source has a route through it.
 //!
 //! A node in the ring would answer its own path checks, so the rules send these out. The kernel
 //! would refuse the replies, because their source is one of its own addresses. They get in as
@@ -73,12 +73,12 @@ use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING,
-    TYPE_INTERFACE_NAME, TYPE_IPV4, TYPE_PROTOCOL, TableName, dump_elements, element,
-    encode_together, keys, pair,
+    TYPE_INTERFACE_NAME, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys,
+    pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, octets, request};
-use chinthe_config::{TUNNEL, Transport};
+use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -496,7 +496,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Dur
         table,
         "hides a VIP that this node has without holding it",
     );
-    let address = (TYPE_IPV4, 4);
+    let address = Version::IPV4.address;
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
     batch.add_expiring_set("draining", address, None, vips, lifetime);
     let senders = draining
@@ -673,7 +673,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         own_check.jump("own_check"),
         from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
         from_network(in_ring.clone().only_syn()).jump("returned_check"),
-        from_network(in_ring.clone().protocol_is(Transport::Udp.number())).jump("returned_check"),
+        from_network(in_ring.clone().only_udp()).jump("returned_check"),
         to(version, "moved")
             .only_after_syn()
             .jump("classify")
@@ -829,7 +829,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         .ttl(Rule::new())
         .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
-    let datagram = returned.clone().protocol_is(Transport::Udp.number());
+    let datagram = returned.clone().only_udp();
     let datagram = datagram.bytes_are(Header::Transport, 4, &udp_length.to_be_bytes());
     // A rule compares at most 16 bytes at once.
     let parts = (UDP_HEADER..)

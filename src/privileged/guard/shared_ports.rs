@@ -49,7 +49,11 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         batch.add_rule("prerouting", &to_vip.deliver_to(listener).accept());
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
-            let reply = with_vip_at(version.source_offset).source_port_is(listener.port());
+            let reply = with_vip_at(version.source_offset).bytes_are(
+                Header::Transport,
+                0,
+                &listener.port().to_be_bytes(),
+            );
             batch.add_rule("output", &reply.set_udp_source_port(vip.port()));
         }
     }

@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, dump_elements,
-    pair,
+    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
@@ -69,12 +68,7 @@ pub(super) fn table(
     );
     add_vips(&mut batch, vips, lifetime);
     for version in Version::ALL {
-        batch.add_set(
-            &version.named("reached"),
-            NFT_SET_TIMEOUT | NFT_SET_EVAL,
-            version.address,
-            None,
-        );
+        batch.add_dynamic_set(&version.named("reached"), version.address, None);
     }
     let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
     for vip in vips {
@@ -186,10 +180,7 @@ fn add_spreading(
             .map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0))
             .collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
-        let port = version.next_register();
-        let client = version
-            .source(version.destination(frame(version)).in_set(&set))
-            .load(Header::Transport, 0, 2, port);
+        let client = version.source_and_port(version.destination(frame(version)).in_set(&set), 0);
         let node = client
             .hash(version.address.1 + 4, buckets.len() as u32, SEED)
             .look_up_in(nodes, 0);

@@ -190,9 +190,8 @@ pub(super) fn send_packet(
 ) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    let sockets: Vec<BorrowedFd<'_>> = attached.into_iter().collect();
-    if !sockets.is_empty() {
-        ancillary.push(SendAncillaryMessage::ScmRights(&sockets));
+    if attached.is_some() {
+        ancillary.push(SendAncillaryMessage::ScmRights(attached.as_slice()));
     }
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
     sendmsg(socket, &[io::IoSlice::new(packet)], &mut ancillary, flags)?;

@@ -191,9 +191,9 @@ pub(crate) enum Operation {
 impl Operation {
     const fn flags(self) -> u16 {
         match self {
-            Self::AddTable | Self::AddChain | Self::AddSet | Self::AddElements => NLM_F_CREATE,
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
             Self::RemoveTable | Self::RemoveRules | Self::RemoveElements => 0,
+            _ => NLM_F_CREATE,
         }
     }
 }
@@ -307,30 +307,14 @@ impl Batch {
         key: (u32, u32),
         value: Option<(u32, u32)>,
     ) {
-        self.keep_set(name, flags, key, value);
+        let set = set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number());
+        self.add(Operation::AddSet, &set);
         self.empty_set(name);
     }
 
     /// Removes all elements of a set.
     pub(crate) fn empty_set(&mut self, name: &str) {
-        self.add(
-            Operation::RemoveElements,
-            &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name),
-        );
-    }
-
-    /// Like [`add_set`](Self::add_set), but an existing one keeps its elements.
-    pub(crate) fn keep_set(
-        &mut self,
-        name: &str,
-        flags: u32,
-        key: (u32, u32),
-        value: Option<(u32, u32)>,
-    ) {
-        self.add(
-            Operation::AddSet,
-            &set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number()),
-        );
+        self.add(Operation::RemoveElements, &set_named(name));
     }
 
     /// Adds a set that rules fill with elements that expire. An existing one keeps its elements.
@@ -352,7 +336,7 @@ impl Batch {
         elements: impl Iterator<Item = Attributes>,
     ) {
         self.add_set(name, 0, key, None);
-        self.change_elements(Operation::AddElements, name, &elements.collect::<Vec<_>>());
+        self.add_elements(name, elements);
     }
 
     /// Adds a set or a map whose elements expire. It replaces those of an existing one.
@@ -375,10 +359,10 @@ impl Batch {
         elements: impl Iterator<Item = Attributes>,
         lifetime: Duration,
     ) {
-        let elements: Vec<_> = elements
-            .map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime))
-            .collect();
-        self.change_elements(Operation::AddElements, name, &elements);
+        self.add_elements(
+            name,
+            elements.map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime)),
+        );
     }
 
     /// A number that differs from those of the other sets in the request, which can have a table of
@@ -418,10 +402,10 @@ impl Batch {
             .number(NFTA_SET_ID, number)
             .bytes(NFTA_SET_USERDATA, &note);
         self.add(Operation::AddSet, &map);
-        let map = Attributes::new().name(NFTA_SET_ELEM_LIST_SET, ANONYMOUS_MAP);
-        self.change_elements_of(
+
+        self.change_elements(
             Operation::AddElements,
-            &map.number(NFTA_SET_ELEM_LIST_SET_ID, number),
+            &set_named(ANONYMOUS_MAP).number(NFTA_SET_ELEM_LIST_SET_ID, number),
             elements,
         );
         AnonymousMap(number)
@@ -442,26 +426,25 @@ impl Batch {
         self.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &elements)
     }
 
-    /// Adds elements to a set, or removes them.
-    pub(crate) fn change_elements(
+    /// Adds elements to a set. Existing ones stay as they are.
+    pub(crate) fn add_elements(
         &mut self,
-        operation: Operation,
         set: &str,
-        elements: &[Attributes],
+        elements: impl IntoIterator<Item = Attributes>,
     ) {
-        self.change_elements_of(
-            operation,
-            &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, set),
-            elements,
+        self.change_elements(
+            Operation::AddElements,
+            &set_named(set),
+            &Vec::from_iter(elements),
         );
     }
 
-    fn change_elements_of(
-        &mut self,
-        operation: Operation,
-        set: &Attributes,
-        elements: &[Attributes],
-    ) {
+    /// Removes elements from a set. The kernel refuses that if one of them is missing.
+    pub(crate) fn remove_elements(&mut self, set: &str, elements: &[Attributes]) {
+        self.change_elements(Operation::RemoveElements, &set_named(set), elements);
+    }
+
+    fn change_elements(&mut self, operation: Operation, set: &Attributes, elements: &[Attributes]) {
         for elements in elements.chunks(MAX_ELEMENTS) {
             let elements = elements.iter().fold(Attributes::new(), |all, element| {
                 all.nested(NFTA_LIST_ELEM, element)
@@ -515,6 +498,11 @@ fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> At
     set.number(NFTA_SET_FLAGS, flags | NFT_SET_MAP)
         .number(NFTA_SET_DATA_TYPE, kind)
         .number(NFTA_SET_DATA_LEN, length)
+}
+
+/// The set in a change of elements.
+fn set_named(name: &str) -> Attributes {
+    Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name)
 }
 
 fn chain(name: &str, comment: &str) -> Attributes {
@@ -577,22 +565,16 @@ pub(crate) fn jump_for(key: &[u8], chain: &str) -> Attributes {
 
 /// A request for a dump of all elements of a set.
 pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
-    let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETSETELEM;
-    let set = Attributes::new()
-        .name(NFTA_TABLE_NAME, &table.text)
-        .name(NFTA_SET_ELEM_LIST_SET, set);
-    message(kind, NLM_F_DUMP, 0, family.header(), &set)
+    dump(
+        NFT_MSG_GETSETELEM,
+        family as u8,
+        &set_named(set).name(NFTA_TABLE_NAME, &table.text),
+    )
 }
 
 /// A request for a dump of all chains of all tables.
 pub(crate) fn dump_chains() -> Vec<u8> {
-    message(
-        NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN,
-        NLM_F_DUMP,
-        0,
-        [0; 4],
-        &Attributes::new(),
-    )
+    dump(NFT_MSG_GETCHAIN, 0, &Attributes::new())
 }
 
 /// A request for a dump of the rules of a chain. `family` is the kernel's number.
@@ -600,12 +582,16 @@ pub(crate) fn dump_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
     let chain = Attributes::new()
         .name(NFTA_TABLE_NAME, table)
         .name(NFTA_RULE_CHAIN, chain);
+    dump(NFT_MSG_GETRULE, family, &chain)
+}
+
+fn dump(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
     message(
-        NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE,
+        NFNL_SUBSYS_NFTABLES << 8 | kind,
         NLM_F_DUMP,
         0,
         [family, 0, 0, 0],
-        &chain,
+        what,
     )
 }
 

@@ -150,10 +150,6 @@ impl Rule {
         self.meta_is(Meta::IpProtocol, &[protocol])
     }
 
-    pub(crate) fn source_port_is(self, port: u16) -> Self {
-        self.bytes_are(Header::Transport, 0, &port.to_be_bytes())
-    }
-
     pub(crate) fn destination_port_is(self, port: u16) -> Self {
         self.bytes_are(Header::Transport, 2, &port.to_be_bytes())
     }
@@ -316,6 +312,10 @@ impl Rule {
 
     pub(crate) fn only_tcp(self) -> Self {
         self.protocol_is(libc::IPPROTO_TCP as u8)
+    }
+
+    pub(crate) fn only_udp(self) -> Self {
+        self.protocol_is(libc::IPPROTO_UDP as u8)
     }
 
     /// Lowers the maximum segment size that a TCP packet announces.

@@ -1,10 +1,19 @@
 //! Changes of addresses and routes, many of them in one request.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
+use libc::{
+    EADDRNOTAVAIL, EAFNOSUPPORT, EEXIST, EINVAL, ENETDOWN, ENETUNREACH, ENODEV, ENOENT, EOPNOTSUPP,
+    ESRCH,
+};
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    self, DelAddress, DelRoute, DelRule, NewAddress, NewNeighbour, NewRoute, NewRule,
+};
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
     AddressScope, CacheInfo,
@@ -16,7 +25,6 @@ use rtnetlink::packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{ANY_ROUTE, InterfaceAddress, LOOPBACK, PROTOCOL, Refusals};
 use crate::guard::requests::Requests;
@@ -32,7 +40,7 @@ const RULE_PRIORITY: u32 = 32_765;
 
 /// Changes that the kernel makes in this order. One that it refuses does not stop the others.
 #[derive(Default)]
-pub(in crate::guard) struct Batch {
+pub(crate) struct Batch {
     changes: Vec<Change>,
     /// The lifetime of the addresses that it adds.
     lease_seconds: u32,
@@ -63,14 +71,14 @@ impl Change {
 
 impl Batch {
     /// A batch whose addresses have this lifetime.
-    pub(in crate::guard) fn with_lease(lease: Duration) -> Self {
+    pub(crate) fn with_lease(lease: Duration) -> Self {
         Self {
             changes: Vec::new(),
             lease_seconds: lease.as_secs() as u32,
         }
     }
 
-    pub(in crate::guard) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
@@ -81,7 +89,7 @@ impl Batch {
     }
 
     /// Adds an address of a VIP, or renews its lease.
-    pub(in crate::guard) fn lease(&mut self, interface: u32, address: IpAddr) {
+    pub(crate) fn lease(&mut self, interface: u32, address: IpAddr) {
         self.lease_with(
             address_message(interface, address, host_prefix(address)),
             address,
@@ -90,7 +98,7 @@ impl Batch {
 
     /// Leases an address on the loopback interface, where the kernel does not choose the address
     /// for new connections.
-    pub(in crate::guard) fn lease_on_loopback(&mut self, address: IpAddr) {
+    pub(crate) fn lease_on_loopback(&mut self, address: IpAddr) {
         let mut message = address_message(LOOPBACK, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
         self.lease_with(message, address);
@@ -119,14 +127,14 @@ impl Batch {
         }
         self.push(
             address,
-            RouteNetlinkMessage::NewAddress(message),
+            NewAddress(message),
             NLM_F_CREATE | NLM_F_REPLACE,
             &[],
         );
     }
 
     /// Adds a route to the subnet of a VIP, or renews it.
-    pub(in crate::guard) fn connect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+    pub(crate) fn connect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         let flags = if address.is_ipv4() {
             message
@@ -138,73 +146,46 @@ impl Batch {
             message.attributes.push(self.route_lifetime());
             NLM_F_CREATE | NLM_F_REPLACE
         };
-        self.push(
-            address,
-            RouteNetlinkMessage::NewRoute(message),
-            flags,
-            &[libc::EEXIST],
-        );
+        self.push(address, NewRoute(message), flags, &[EEXIST]);
     }
 
     /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route
     /// with the address `vip`.
-    pub(in crate::guard) fn add_next_hop(
-        &mut self,
-        interface: u32,
-        vip: IpAddr,
-        hop: IpAddr,
-        mac: Mac,
-    ) {
+    pub(crate) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
         let mut message = neighbour_message(interface, hop, mac);
         message.header.state = NeighbourState::Reachable;
         // An interface that is gone, down or without IPv6 needs no next hop.
-        let harmless = &[
-            libc::EEXIST,
-            libc::EINVAL,
-            libc::ENODEV,
-            libc::ENETDOWN,
-            libc::EAFNOSUPPORT,
-        ];
+        let harmless = &[EEXIST, EINVAL, ENODEV, ENETDOWN, EAFNOSUPPORT];
         self.push(
             hop,
-            RouteNetlinkMessage::NewNeighbour(message),
+            NewNeighbour(message),
             NLM_F_CREATE | NLM_F_REPLACE,
             harmless,
         );
         if let Some(route) = next_hop_route(interface, vip, hop) {
-            self.push(
-                hop,
-                RouteNetlinkMessage::NewRoute(route),
-                NLM_F_CREATE | NLM_F_APPEND,
-                harmless,
-            );
+            self.push(hop, NewRoute(route), NLM_F_CREATE | NLM_F_APPEND, harmless);
         }
     }
 
     /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any
     /// other.
-    pub(in crate::guard) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
+    pub(crate) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
         if let Some(route) = next_hop_route(interface, vip, hop) {
-            self.push(
-                hop,
-                RouteNetlinkMessage::DelRoute(route),
-                0,
-                &[libc::ESRCH, libc::ENODEV],
-            );
+            self.push(hop, DelRoute(route), 0, &[ESRCH, ENODEV]);
         }
     }
 
     /// Removes the route to the subnet of an IPv6 VIP.
-    pub(in crate::guard) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
-        let message = RouteNetlinkMessage::DelRoute(route_message(interface, address, prefix));
-        self.push(address, message, 0, &[libc::ESRCH, libc::ENODEV]);
+    pub(crate) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+        let message = DelRoute(route_message(interface, address, prefix));
+        self.push(address, message, 0, &[ESRCH, ENODEV]);
     }
 
     /// Adds one of the `routes` of a VIP, or renews it. It replaces no route of the host. With IPv4
     /// it comes before an equal one.
     pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
-        let message = RouteNetlinkMessage::NewRoute(message);
-        let harmless = &[libc::EEXIST];
+        let message = NewRoute(message);
+        let harmless = &[EEXIST];
         self.changes.push(Change {
             address: ANY_ROUTE,
             route: Some(route),
@@ -215,8 +196,8 @@ impl Batch {
     }
 
     pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
-        let message = RouteNetlinkMessage::DelRoute(message);
-        let harmless = &[libc::ESRCH, libc::EOPNOTSUPP];
+        let message = DelRoute(message);
+        let harmless = &[ESRCH, EOPNOTSUPP];
         self.changes.push(Change {
             address: ANY_ROUTE,
             route: Some(route),
@@ -227,16 +208,16 @@ impl Batch {
     }
 
     /// Adds a rule, or adds or replaces a route.
-    pub(in crate::guard) fn add_source_routing(&mut self, entry: Entry) {
+    pub(crate) fn add_source_routing(&mut self, entry: Entry) {
         match entry {
             Entry::Route {
                 path,
                 table,
                 destination,
             } => {
-                let message = RouteNetlinkMessage::NewRoute(table_route(path, table, destination));
+                let message = NewRoute(table_route(path, table, destination));
                 // An interface that is gone or down needs no routes.
-                let harmless = &[libc::ENODEV, libc::ENETDOWN, libc::ENETUNREACH];
+                let harmless = &[ENODEV, ENETDOWN, ENETUNREACH];
                 self.push(
                     destination.0,
                     message,
@@ -251,20 +232,15 @@ impl Batch {
     }
 
     /// Undoes [`add_source_routing`](Self::add_source_routing).
-    pub(in crate::guard) fn remove_source_routing(&mut self, entry: Entry) {
+    pub(crate) fn remove_source_routing(&mut self, entry: Entry) {
         match entry {
             Entry::Route {
                 path,
                 table,
                 destination,
             } => {
-                let message = RouteNetlinkMessage::DelRoute(table_route(path, table, destination));
-                self.push(
-                    destination.0,
-                    message,
-                    0,
-                    &[libc::ESRCH, libc::ENOENT, libc::ENODEV],
-                );
+                let message = DelRoute(table_route(path, table, destination));
+                self.push(destination.0, message, 0, &[ESRCH, ENOENT, ENODEV]);
             }
             Entry::Rule { source, table } => {
                 self.remove_rule(source, rule_message(source, table, RULE_PRIORITY));
@@ -274,34 +250,20 @@ impl Batch {
 
     /// Adds a routing rule, unless it exists. A refusal counts for `address`.
     pub(super) fn add_rule(&mut self, address: IpAddr, rule: RuleMessage) {
-        self.push(
-            address,
-            RouteNetlinkMessage::NewRule(rule),
-            NLM_F_CREATE | NLM_F_EXCL,
-            &[libc::EEXIST],
-        );
+        self.push(address, NewRule(rule), NLM_F_CREATE | NLM_F_EXCL, &[EEXIST]);
     }
 
     pub(super) fn remove_rule(&mut self, address: IpAddr, rule: RuleMessage) {
-        self.push(
-            address,
-            RouteNetlinkMessage::DelRule(rule),
-            0,
-            &[libc::ESRCH, libc::ENOENT],
-        );
+        self.push(address, DelRule(rule), 0, &[ESRCH, ENOENT]);
     }
 
     /// Removes an address of a VIP.
-    pub(in crate::guard) fn remove(&mut self, interface: u32, address: IpAddr) {
+    pub(crate) fn remove(&mut self, interface: u32, address: IpAddr) {
         self.remove_with_prefix(interface, address, host_prefix(address));
     }
 
     /// Removes an address that another program has added. `all` are the addresses of this machine.
-    pub(in crate::guard) fn remove_foreign(
-        &mut self,
-        foreign: &InterfaceAddress,
-        all: &[InterfaceAddress],
-    ) {
+    pub(crate) fn remove_foreign(&mut self, foreign: &InterfaceAddress, all: &[InterfaceAddress]) {
         // With the first address of a subnet, the kernel also removes the others. So they are added
         // as single addresses before, which keeps connections and routes, and as they were
         // afterwards.
@@ -316,17 +278,12 @@ impl Batch {
         let dependent: Vec<&InterfaceAddress> = all.iter().filter(is_dependent).collect();
         for address in &dependent {
             let single = address_message(address.interface, address.ip, 32);
-            self.push(
-                address.ip,
-                RouteNetlinkMessage::NewAddress(single),
-                NLM_F_CREATE,
-                &[libc::EEXIST],
-            );
+            self.push(address.ip, NewAddress(single), NLM_F_CREATE, &[EEXIST]);
         }
         self.remove_with_prefix(foreign.interface, foreign.ip, foreign.prefix);
         for address in &dependent {
-            let message = RouteNetlinkMessage::NewAddress(address.message.clone());
-            self.push(address.ip, message, NLM_F_CREATE, &[libc::EEXIST]);
+            let message = NewAddress(address.message.clone());
+            self.push(address.ip, message, NLM_F_CREATE, &[EEXIST]);
             let has_single = |other: &InterfaceAddress| {
                 (other.interface, other.ip, other.prefix) == (address.interface, address.ip, 32)
             };
@@ -337,8 +294,8 @@ impl Batch {
     }
 
     fn remove_with_prefix(&mut self, interface: u32, address: IpAddr, prefix: u8) {
-        let message = RouteNetlinkMessage::DelAddress(address_message(interface, address, prefix));
-        self.push(address, message, 0, &[libc::EADDRNOTAVAIL, libc::ENODEV]);
+        let message = DelAddress(address_message(interface, address, prefix));
+        self.push(address, message, 0, &[EADDRNOTAVAIL, ENODEV]);
     }
 
     pub(super) fn push(
@@ -479,7 +436,8 @@ fn table_route(path: Path, table: u32, (destination, prefix): (IpAddr, u8)) -> R
             ]);
         }
         Path::Throw => {
-            (message.header.scope, message.header.kind) = (RouteScope::Universe, RouteType::Throw)
+            message.header.scope = RouteScope::Universe;
+            message.header.kind = RouteType::Throw;
         }
     }
     message
@@ -511,21 +469,8 @@ fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessa
 }
 
 /// The first address of the subnet.
-pub(in crate::guard) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(address) => {
-            let mask = u32::MAX
-                .checked_shl(32 - u32::from(prefix.min(32)))
-                .unwrap_or(0);
-            Ipv4Addr::from_bits(address.to_bits() & mask).into()
-        }
-        IpAddr::V6(address) => {
-            let mask = u128::MAX
-                .checked_shl(128 - u32::from(prefix.min(128)))
-                .unwrap_or(0);
-            Ipv6Addr::from_bits(address.to_bits() & mask).into()
-        }
-    }
+pub(crate) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
+    IpNet::new(address, prefix).map_or(address, |subnet| subnet.network())
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use chinthe_core::guard::GuardedVip;
 
 /// The key of a refused route in [`Refusals`](super::Refusals). No VIP has this address, so a route
 /// never costs a node its VIP.
-pub(in crate::guard) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+pub(crate) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The protocol number of these routes. It differs from that of the routes to the VIPs' subnets.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
@@ -39,15 +39,15 @@ const DRAINING_TABLE: u32 = 7_780_000;
 const RULE_PRIORITIES: [u32; 2] = [32_763, 32_764];
 
 /// The routes of all VIPs.
-pub(in crate::guard) struct Routes {
-    pub(in crate::guard) configured: Vec<(VipId, Route)>,
+pub(crate) struct Routes {
+    pub(crate) configured: Vec<(VipId, Route)>,
     /// Those of an earlier configuration.
-    pub(in crate::guard) former: Vec<Route>,
+    pub(crate) former: Vec<Route>,
 }
 
 impl Routes {
     /// Adds or renews the routes of a VIP that has these `addresses`.
-    pub(in crate::guard) fn add(
+    pub(crate) fn add(
         &self,
         vip: &GuardedVip,
         addresses: &[IpAddr],
@@ -72,12 +72,12 @@ impl Routes {
     }
 
     /// Removes the routes that a VIP has while it drains, or those of its holder.
-    pub(in crate::guard) fn remove(&self, vip: VipId, is_draining: bool, batch: &mut Batch) {
+    pub(crate) fn remove(&self, vip: VipId, is_draining: bool, batch: &mut Batch) {
         self.of(vip)
             .for_each(|route| remove(route, is_draining, batch));
     }
 
-    pub(in crate::guard) fn remove_former(&self, batch: &mut Batch) {
+    pub(crate) fn remove_former(&self, batch: &mut Batch) {
         for is_draining in [false, true] {
             self.former
                 .iter()

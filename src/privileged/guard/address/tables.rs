@@ -1,7 +1,7 @@
 //! A copy of the kernel's tables: addresses, neighbours, routes and routing rules.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use rtnetlink::packet_core::{NLM_F_DUMP, Parseable};
 use rtnetlink::packet_route::address::AddressMessage;
@@ -9,47 +9,43 @@ use rtnetlink::packet_route::neighbour::NeighbourMessage;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use tokio::sync::oneshot;
 
 use super::{InterfaceAddress, Neighbour, neighbour, query};
-use crate::netlink;
+use crate::netlink::{self, Version};
 
 /// The table of ordinary routes.
-pub(in crate::guard) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 /// How many entries are read of each table. A router can have a million routes.
 const MAX_ENTRIES: usize = 4096;
 
 /// The first entries of each table.
 #[derive(Debug, Default)]
-pub(in crate::guard) struct Tables {
-    pub(in crate::guard) addresses: Vec<InterfaceAddress>,
-    pub(in crate::guard) neighbours: Vec<Neighbour>,
-    pub(in crate::guard) routes: Vec<Route>,
+pub(crate) struct Tables {
+    pub(crate) addresses: Vec<InterfaceAddress>,
+    pub(crate) neighbours: Vec<Neighbour>,
+    pub(crate) routes: Vec<Route>,
     /// The IPv4 rules that choose a routing table by the source address, with that table.
-    pub(in crate::guard) rules: Vec<(IpAddr, u32)>,
+    pub(crate) rules: Vec<(IpAddr, u32)>,
 }
 
 /// A route of any kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::guard) struct Route {
-    pub(in crate::guard) table: u32,
-    pub(in crate::guard) destination: IpAddr,
+pub(crate) struct Route {
+    pub(crate) table: u32,
+    pub(crate) destination: IpAddr,
     /// The prefix length.
-    pub(in crate::guard) prefix: u8,
+    pub(crate) prefix: u8,
     /// Of routes with the same destination, the kernel uses the one with the lowest metric.
-    pub(in crate::guard) metric: u32,
+    pub(crate) metric: u32,
     /// The interface and the gateway of each path. Empty if the route delivers no packets.
-    pub(in crate::guard) paths: Vec<(u32, Option<IpAddr>)>,
+    pub(crate) paths: Vec<(u32, Option<IpAddr>)>,
 }
 
 impl Tables {
     /// Reads the tables on a thread of its own: the kernel can take long while other programs lock
     /// its configuration.
-    pub(in crate::guard) async fn read() -> io::Result<Self> {
-        let (sender, tables) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("tables".into());
-        thread.spawn(move || sender.send(Self::read_blocking()).is_ok())?;
-        tables.await.map_err(io::Error::other)?
+    pub(crate) async fn read() -> io::Result<Self> {
+        tokio::task::spawn_blocking(Self::read_blocking).await?
     }
 
     fn read_blocking() -> io::Result<Self> {
@@ -97,14 +93,10 @@ fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> 
 
 fn route(message: &RouteMessage) -> Route {
     let header = &message.header;
-    let is_ipv4 = header.address_family == AddressFamily::Inet;
+    let is_ipv6 = header.address_family == AddressFamily::Inet6;
     let mut route = Route {
         table: header.table.into(),
-        destination: if is_ipv4 {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        },
+        destination: Version::ALL[usize::from(is_ipv6)].any_address(),
         prefix: header.destination_prefix_length,
         metric: 0,
         paths: Vec::new(),

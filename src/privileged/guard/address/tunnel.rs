@@ -26,7 +26,7 @@ use chinthe_wire::{member_id, tunnel};
 /// An address that the tunnel has while this node has a VIP there. Without one, the kernel's
 /// reverse path filter drops all packets. IPv4 routes have it as their source, so they end with its
 /// lease. Its prefix keeps it out of a filter for host routes.
-pub(in crate::guard) const ANCHOR: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 77, 82));
+pub(crate) const ANCHOR: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 77, 82));
 const ANCHOR_PREFIX: u8 = 31;
 
 const NETWORK_ID: u32 = 77;
@@ -39,14 +39,14 @@ const LOCAL_METRIC: u32 = 9;
 
 /// The MAC address of a node's tunnel. It is locally administered, and follows from the node's
 /// address.
-pub(in crate::guard) fn tunnel_mac(node: IpAddr) -> Mac {
+pub(crate) fn tunnel_mac(node: IpAddr) -> Mac {
     let mut mac = [0x02; 6];
     mac[1..].copy_from_slice(&member_id(&node.to_string()).0.to_be_bytes()[..5]);
     Mac(mac)
 }
 
 /// Adds the tunnel of the node with this address. It is down.
-pub(in crate::guard) fn create(batch: &mut Batch, node: IpAddr) {
+pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
     let local = match node {
         IpAddr::V4(node) => InfoVxlan::Local(node),
         IpAddr::V6(node) => InfoVxlan::Local6(node),
@@ -74,7 +74,7 @@ pub(in crate::guard) fn create(batch: &mut Batch, node: IpAddr) {
 }
 
 /// Sets the tunnel up.
-pub(in crate::guard) fn start(batch: &mut Batch) {
+pub(crate) fn start(batch: &mut Batch) {
     let mut settings = InetDevConf::default();
     settings.rp_filter = LOOSE_REVERSE_PATH;
     let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(
@@ -86,7 +86,7 @@ pub(in crate::guard) fn start(batch: &mut Batch) {
     batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
 }
 
-pub(in crate::guard) fn remove(batch: &mut Batch) {
+pub(crate) fn remove(batch: &mut Batch) {
     batch.push(
         ANY_ROUTE,
         RouteNetlinkMessage::DelLink(link_message([])),
@@ -104,7 +104,7 @@ fn link_message(attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMess
 }
 
 /// Lets the tunnel send the frames for a node, and all broadcasts, to that node.
-pub(in crate::guard) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+pub(crate) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
     for (mac, flag) in [
         (tunnel_mac(peer), NLM_F_REPLACE),
         (Mac::default(), NLM_F_APPEND),
@@ -114,7 +114,7 @@ pub(in crate::guard) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr
     }
 }
 
-pub(in crate::guard) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+pub(crate) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
     for mac in [tunnel_mac(peer), Mac::default()] {
         let message = RouteNetlinkMessage::DelNeighbour(peer_message(interface, peer, mac));
         batch.push(ANY_ROUTE, message, 0, &[libc::ENOENT]);
@@ -130,14 +130,14 @@ fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
 }
 
 /// Adds the [`ANCHOR`], or renews its lease.
-pub(in crate::guard) fn lease_anchor(batch: &mut Batch, interface: u32) {
+pub(crate) fn lease_anchor(batch: &mut Batch, interface: u32) {
     let mut message = address_message(interface, ANCHOR, ANCHOR_PREFIX);
     message.header.scope = AddressScope::Link;
     batch.lease_with(message, ANCHOR);
 }
 
 /// Lets the kernel accept the packets of a VIP without its address, or renews that.
-pub(in crate::guard) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
+pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
     let mut message = local_route(interface, vip);
     message.attributes.push(if vip.is_ipv4() {
         RouteAttribute::PrefSource(ANCHOR.into())
@@ -153,7 +153,7 @@ pub(in crate::guard) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
 }
 
 /// Undoes [`accept`].
-pub(in crate::guard) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
+pub(crate) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
     batch.push(
         vip,
         RouteNetlinkMessage::DelRoute(local_route(interface, vip)),

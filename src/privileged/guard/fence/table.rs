@@ -29,8 +29,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_TIMEOUT, Operation, TYPE_MARK, TableName,
-    VERDICTS, devices, element, jump_for,
+    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_TIMEOUT, TYPE_MARK, TableName, VERDICTS,
+    devices, element, jump_for,
 };
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::*;
@@ -56,7 +56,6 @@ const EXTENSION: u32 = 1 << 31;
 pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-const UDP: u8 = 17;
 const UDP_HEADER: usize = 8;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// The kind and the length (in units of eight bytes) of the option with the target's MAC address.
@@ -64,19 +63,19 @@ const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 
 /// A VIP for [`Table::install`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::guard) struct FencedVip {
-    pub(in crate::guard) addresses: Vec<IpAddr>,
+pub(crate) struct FencedVip {
+    pub(crate) addresses: Vec<IpAddr>,
     /// The name of the VIP's interface. Only beacons that leave there keep the VIP open.
-    pub(in crate::guard) interface: [u8; 16],
+    pub(crate) interface: [u8; 16],
     /// The MAC address of that interface.
-    pub(in crate::guard) mac: Mac,
+    pub(crate) mac: Mac,
     /// How long the VIP is open without beacons; `None` if it needs no fence.
-    pub(in crate::guard) open_for: Option<Duration>,
+    pub(crate) open_for: Option<Duration>,
 }
 
 /// A table, by its name. `nft list table netdev NAME` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::guard) struct Table {
+pub(crate) struct Table {
     pub(super) name: TableName,
     pub(super) timing: Timing,
 }
@@ -90,9 +89,9 @@ impl Table {
             "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
         );
         for version in Version::ALL {
-            batch.keep_set(&version.named("vips"), 0, version.address, Some(VERDICTS));
+            batch.add_set(&version.named("vips"), 0, version.address, Some(VERDICTS));
         }
-        batch.keep_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
+        batch.add_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
         batch.add_dynamic_set("open", (TYPE_MARK, 4), None);
         batch.add_chain(
             "beacons",
@@ -115,16 +114,8 @@ impl Table {
                 self.add_open(&mut batch, &[(number, open_for)]);
             }
         }
-        batch.change_elements(
-            Operation::AddElements,
-            "vips4",
-            &jumps(vips, IpAddr::is_ipv4, "vip"),
-        );
-        batch.change_elements(
-            Operation::AddElements,
-            "vips6",
-            &jumps(vips, IpAddr::is_ipv6, "vip"),
-        );
+        batch.add_elements("vips4", jumps(vips, IpAddr::is_ipv4, "vip"));
+        batch.add_elements("vips6", jumps(vips, IpAddr::is_ipv6, "vip"));
         batch.add_rule("outgoing", &beacon().jump("beacons"));
         for version in Version::ALL {
             let source = version.source(version.netdev_packet());
@@ -179,7 +170,7 @@ impl Table {
     }
 
     /// Puts the fence around VIPs, and opens it for each one's time.
-    pub(in crate::guard) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(crate) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
         // Adding an element that exists does not renew it, so it has to be removed.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
         let mut batch = self.release(&numbers);
@@ -189,7 +180,7 @@ impl Table {
     }
 
     /// Keeps the fence open for VIPs, for at least each one's time.
-    pub(in crate::guard) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(crate) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(
             &mut batch,
@@ -200,10 +191,10 @@ impl Table {
                 .collect::<Vec<_>>(),
         );
         let lasting = vips.iter().filter(|(_, time)| !time.is_zero());
-        let extensions: Vec<_> = lasting
-            .map(|(vip, time)| timed(vip | EXTENSION, *time))
-            .collect();
-        batch.change_elements(Operation::AddElements, "open", &extensions);
+        batch.add_elements(
+            "open",
+            lasting.map(|(vip, time)| timed(vip | EXTENSION, *time)),
+        );
         batch
     }
 
@@ -211,7 +202,7 @@ impl Table {
         let held = vips
             .iter()
             .map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
-        batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
+        batch.add_elements("held", held);
         // A beacon changes only the expiry. A listing in which it is later than the element's
         // timeout could not be loaded again.
         let open = vips
@@ -223,11 +214,11 @@ impl Table {
                     *time.max(&Duration::from_millis(1)),
                 )
             });
-        batch.change_elements(Operation::AddElements, "open", &open.collect::<Vec<_>>());
+        batch.add_elements("open", open);
     }
 
     /// Closes the fence for VIPs.
-    pub(in crate::guard) fn close(&self, vips: &[u32]) -> Batch {
+    pub(crate) fn close(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", &with_extensions(vips));
         batch
@@ -316,13 +307,12 @@ fn with_extensions(vips: &[u32]) -> Vec<u32> {
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // The kernel refuses to remove an element that does not exist, so this adds it before.
-    let added: Vec<Attributes> = vips
-        .iter()
-        .map(|vip| timed(*vip, Duration::from_secs(1)))
-        .collect();
-    batch.change_elements(Operation::AddElements, set, &added);
-    let keys: Vec<Attributes> = vips.iter().map(|vip| element(&key(*vip))).collect();
-    batch.change_elements(Operation::RemoveElements, set, &keys);
+    batch.add_elements(
+        set,
+        vips.iter().map(|vip| timed(*vip, Duration::from_secs(1))),
+    );
+    let keys: Vec<Attributes> = vips.iter().map(|vip| element(&vip.to_ne_bytes())).collect();
+    batch.remove_elements(set, &keys);
 }
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
@@ -344,10 +334,10 @@ pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
 /// rules of all VIPs.
 fn beacon() -> Rule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
-    let ports = [beacon::PORT.to_be_bytes(), beacon::PORT.to_be_bytes()].concat();
+    let ports = beacon::PORT.to_be_bytes().repeat(2);
     Version::IPV4
         .netdev_packet()
-        .protocol_is(UDP)
+        .only_udp()
         .bytes_are(
             Header::Network,
             Version::IPV4.destination_offset,
@@ -382,14 +372,10 @@ fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Ru
         .renew_in("open", timeout)
 }
 
-fn key(vip: u32) -> [u8; 4] {
-    vip.to_ne_bytes()
-}
-
 /// An element that expires.
 fn timed(vip: u32, lifetime: Duration) -> Attributes {
     // With zero, the kernel would keep the element forever.
-    element(&key(vip)).duration(
+    element(&vip.to_ne_bytes()).duration(
         NFTA_SET_ELEM_TIMEOUT,
         lifetime.max(Duration::from_millis(1)),
     )

@@ -56,13 +56,7 @@ impl Connections {
 
     /// Waits for the thread, and reports its counts. Waits forever if it doesn't run.
     pub(super) async fn await_result(&mut self, reporter: &Reporter) {
-        let Some(running) = &mut self.running else {
-            return std::future::pending().await;
-        };
-        let (counts, result) = running
-            .await
-            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        self.running = None;
+        let (counts, result) = super::task_result(&mut self.running).await;
         for (vip, count) in counts {
             reporter.add(&Report::Vip(vip, VipReport::Connections(count)));
         }

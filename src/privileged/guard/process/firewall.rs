@@ -85,33 +85,18 @@ impl Firewall {
         self.report_fence();
     }
 
+    /// Opens the fence of the `chosen` VIPs until their holds end. `change` is [`Table::open`] for
+    /// new holds, and [`Table::extend`] for those that last longer now.
     pub(super) async fn open_fence(
         &mut self,
-        new: &[usize],
+        change: fn(&Table, &[(u32, Duration)]) -> Batch,
+        chosen: &[usize],
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        if self
-            .change_fence(|table| table.open(&opening_times(new, vips)))
-            .await
-            .is_err()
-        {
+        let open = |table: &Table| change(table, &opening_times(chosen, vips));
+        if self.change_fence(open).await.is_err() {
             // Another program has removed the table, and the guard has not read that message yet.
-            self.install_fence(vips, interfaces).await;
-        }
-    }
-
-    pub(super) async fn extend_fence(
-        &mut self,
-        held: &[usize],
-        vips: &[GuardedVip],
-        interfaces: &Interfaces,
-    ) {
-        if self
-            .change_fence(|table| table.extend(&opening_times(held, vips)))
-            .await
-            .is_err()
-        {
             self.install_fence(vips, interfaces).await;
         }
     }

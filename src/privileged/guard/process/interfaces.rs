@@ -190,12 +190,7 @@ impl Interface {
     /// The sender that an ARP request names instead of a VIP: an own address of the same subnet, or
     /// none (RFC 5227 section 1.1).
     pub(super) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
-        let mut own = self
-            .open
-            .iter()
-            .flat_map(|open| &open.own)
-            .filter(|own| own.has_in_subnet(vip.into()));
-        match own.next().map(|own| own.ip) {
+        match self.own_address_beside(vip.into()) {
             Some(IpAddr::V4(address)) => address,
             Some(IpAddr::V6(_)) | None => Ipv4Addr::UNSPECIFIED,
         }
@@ -203,10 +198,13 @@ impl Interface {
 
     /// Whether an own address of the interface brings a route to the subnet of a VIP.
     pub(super) fn reaches_subnet_of(&self, vip: IpAddr) -> bool {
-        self.open
-            .iter()
-            .flat_map(|open| &open.own)
-            .any(|own| own.has_in_subnet(vip))
+        self.own_address_beside(vip).is_some()
+    }
+
+    /// The interface's first own address in the subnet of a VIP.
+    fn own_address_beside(&self, vip: IpAddr) -> Option<IpAddr> {
+        let mut own = self.open.as_ref()?.own.iter();
+        Some(own.find(|own| own.has_in_subnet(vip))?.ip)
     }
 
     /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length

@@ -81,13 +81,7 @@ impl Leases {
 
     /// Waits for the end of the renewal; forever if there is none.
     pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
-        let Some(renewal) = &mut self.renewal else {
-            return std::future::pending().await;
-        };
-        let mut refused = renewal
-            .await
-            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        self.renewal = None;
+        let mut refused = super::task_result(&mut self.renewal).await;
         self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter
             .refused_addresses("renew the lease of", &refused);

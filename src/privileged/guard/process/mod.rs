@@ -32,6 +32,7 @@ use chinthe_core::guard::{Action, Event, Guard, Report};
 
 use super::address::Change;
 use super::clock::now;
+use super::fence::Table;
 use super::protocol::Order;
 
 use self::connections::Connections;
@@ -268,9 +269,15 @@ impl GuardProcess {
             Action::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
 
             Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
-            Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
+            Action::OpenFence(vips) => {
+                firewall
+                    .open_fence(Table::open, &vips, guard.vips(), interfaces)
+                    .await
+            }
             Action::ExtendFence(vips) => {
-                firewall.extend_fence(&vips, guard.vips(), interfaces).await
+                firewall
+                    .open_fence(Table::extend, &vips, guard.vips(), interfaces)
+                    .await
             }
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),
@@ -391,4 +398,14 @@ impl GuardProcess {
         }
         self.interfaces.report_links();
     }
+}
+
+/// Waits for the result of a task, and then forgets the task. Never returns if there is none.
+async fn task_result<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
+    let Some(running) = task else {
+        return std::future::pending().await;
+    };
+    let result = running.await;
+    *task = None;
+    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

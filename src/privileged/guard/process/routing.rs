@@ -100,13 +100,7 @@ impl Routing {
 
     /// Waits for the end of the read; forever if there is none.
     pub(super) async fn await_result(&mut self) {
-        let Some(running) = &mut self.running else {
-            return std::future::pending().await;
-        };
-        let result = running
-            .await
-            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        self.running = None;
+        let result = super::task_result(&mut self.running).await;
         self.has_result = true;
         let failure = match result {
             Ok(survey) => {

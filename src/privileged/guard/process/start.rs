@@ -21,7 +21,7 @@ use crate::netlink::adopt_socket;
 use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
-pub(in crate::guard) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
+pub(crate) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?

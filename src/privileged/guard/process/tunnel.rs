@@ -18,7 +18,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Version, octets, request};
-use chinthe_config::{TUNNEL, Transport};
+use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
 
@@ -226,7 +226,7 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
         "MSS clamping: clients' segments have to fit the tunnel",
     );
     let to_port = Rule::new()
-        .protocol_is(Transport::Udp.number())
+        .only_udp()
         .destination_port_is(chinthe_wire::tunnel::PORT);
     batch.add_rule("input", &to_port.jump("outer"));
     let from_tunnel = Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL));

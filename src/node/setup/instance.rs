@@ -8,7 +8,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// A number that no other running daemon in this network namespace has.
-pub struct Instance {
+pub(crate) struct Instance {
     number: u8,
     /// The socket's name contains the number. The kernel allows each name once per network
     /// namespace, and frees it when the daemon ends.
@@ -17,7 +17,7 @@ pub struct Instance {
 
 impl Instance {
     /// Takes the lowest free number. Usually that is 1.
-    pub fn claim() -> Self {
+    pub(crate) fn claim() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
             Some(Self {
@@ -34,7 +34,7 @@ impl Instance {
     }
 
     /// The number of the old daemon, from its [`socket`](Self::socket).
-    pub fn inherit(socket: UnixDatagram) -> Option<Self> {
+    pub(crate) fn inherit(socket: UnixDatagram) -> Option<Self> {
         let address = socket.local_addr().ok()?;
         let (_, number) = str::from_utf8(address.as_abstract_name()?)
             .ok()?
@@ -46,12 +46,12 @@ impl Instance {
     }
 
     /// The socket that reserves the number. An upgrade passes it on.
-    pub fn socket(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
     /// The number, from 1.
-    pub fn number(&self) -> u8 {
+    pub(crate) fn number(&self) -> u8 {
         self.number
     }
 }
