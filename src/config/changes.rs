@@ -102,7 +102,7 @@ impl Values {
                 }
                 Value::Scalar(value) if Some(value) == default.as_ref() => {}
                 Value::Scalar(_) | Value::List(_) => {
-                    self.add(setting, owner, "", text(&entry.value))
+                    self.add(setting, owner, "", text(&entry.value));
                 }
             }
         }

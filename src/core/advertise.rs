@@ -413,7 +413,7 @@ mod tests {
             while let Some(output) = self.core.poll_output() {
                 match output {
                     Output::Advertise(advertisement) => {
-                        self.sent.push((self.now, advertisement.interval))
+                        self.sent.push((self.now, advertisement.interval));
                     }
                     other => {
                         if let Some(input) = ideal_answer(&other) {

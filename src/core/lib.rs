@@ -203,7 +203,7 @@ impl Core {
                 self.receive(from, address, incarnation, message, now - age, now);
             }
             Input::GuardResigned { of, resignation } => {
-                self.receive_guard_resignation(of, resignation, now)
+                self.receive_guard_resignation(of, resignation, now);
             }
 
             Input::Held { vip, until } => self.record_hold(vip, until, now),
@@ -222,12 +222,12 @@ impl Core {
             }
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.address_answered(mac, by_ip, context)
+                    vip.address_answered(mac, by_ip, context);
                 });
             }
             Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
             Input::Offer { vip, is_offered } => {
-                self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered)
+                self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered);
             }
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
@@ -237,12 +237,12 @@ impl Core {
             Input::Reached { vip, is_reached } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| {
-                    vip.membership.is_reached = Some(is_reached)
+                    vip.membership.is_reached = Some(is_reached);
                 });
             }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| {
-                    vip.candidate.reach.record_neighbour(address, now)
+                    vip.candidate.reach.record_neighbour(address, now);
                 });
             }
             Input::Gateway { vip, answers } => {
@@ -275,7 +275,8 @@ impl Core {
                 effects.publish_change();
             }
             Input::GuardIncarnation(guard) => {
-                (self.advertiser.guard, effects.advertise_now) = (guard, true)
+                self.advertiser.guard = guard;
+                effects.advertise_now = true;
             }
             Input::GuardRuns(runs) => {
                 node.guard_runs = runs;
@@ -326,7 +327,7 @@ impl Core {
                     .record_advice(backend, address, advice, effects);
             }
             Input::ConnectFailed { backend, address } => {
-                node.services.eject(backend, address, effects)
+                node.services.eject(backend, address, effects);
             }
             Input::HealthViews {
                 member,
@@ -369,7 +370,7 @@ impl Core {
         // A renewal only moves a deadline into the future, so the VIP continues to rest.
         if !self.vips[index].election.extend_hold(until) {
             self.in_election(vip, now, |election, situation| {
-                election.hold_confirmed(until, situation)
+                election.hold_confirmed(until, situation);
             });
         }
     }

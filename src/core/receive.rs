@@ -44,7 +44,7 @@ impl Core {
             }
             Message::Acknowledgement(id) => self.outbox.acknowledge(from, id),
             Message::VoteRequest(request) => {
-                self.receive_vote_request(from, incarnation, request, now)
+                self.receive_vote_request(from, incarnation, request, now);
             }
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
         }

@@ -32,7 +32,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             findings.push(Finding::skipped(
                 "only root can see the advertisements of other VRRP routers",
                 "run this command as root",
-            ))
+            ));
         }
         Err(error) => findings.push(Finding::warning(
             format!("can't receive the advertisements of other VRRP routers: {error}"),

@@ -215,7 +215,7 @@ impl AddressCheck {
                 && self.target.check.drain_status.is_some()
             {
                 self.advise(&advisers, |advisers| {
-                    advisers.is_drained = passed == Passed::Drained
+                    advisers.is_drained = passed == Passed::Drained;
                 });
             }
             let outcome = outcome.map(|_| started_at.elapsed());

@@ -147,7 +147,10 @@ impl Sessions {
         let mut longest_stall = Duration::ZERO;
         for outcome in &outcomes {
             match outcome {
-                Ok(stall) => (survived, longest_stall) = (survived + 1, longest_stall.max(*stall)),
+                Ok(stall) => {
+                    survived += 1;
+                    longest_stall = longest_stall.max(*stall);
+                }
                 Err(error) => eprintln!("a connection has ended: {error}"),
             }
         }

@@ -158,7 +158,7 @@ impl Connection {
                     origin = Some(Box::new(Origin {
                         permit,
                         announced: None,
-                    }))
+                    }));
                 }
                 Err(rejection) => {
                     context.counters(service).count_rejection(rejection);

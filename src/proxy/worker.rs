@@ -459,7 +459,7 @@ impl Worker {
             }
             Err(Errno::AGAIN) => listener.is_ready = false,
             Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
-                self.pause_accepting()
+                self.pause_accepting();
             }
             // Errors of this one client's connection, which accept(2) passes on.
             Err(

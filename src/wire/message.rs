@@ -74,7 +74,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
                 out.extend(requested.term.to_be_bytes());
             });
             put_list(&mut out, &request.unused, |out, vip| {
-                out.extend(vip.0.to_be_bytes())
+                out.extend(vip.0.to_be_bytes());
             });
         }
         Message::Grant(grant) => {
@@ -83,7 +83,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
             put_duration(&mut out, grant.valid_for);
             out.extend(grant.expected_nodes.to_be_bytes());
             put_list(&mut out, &grant.vips, |out, vip| {
-                out.extend(vip.0.to_be_bytes())
+                out.extend(vip.0.to_be_bytes());
             });
         }
     }

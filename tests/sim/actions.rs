@@ -35,7 +35,7 @@ impl World {
             Output::Send { to, message } => self.send_message(index, to, message),
             Output::Order(vip, order) => {
                 self.with_invariants(|invariants, world| {
-                    invariants.check_order(world, index, vip, order)
+                    invariants.check_order(world, index, vip, order);
                 });
                 if let VipOrder::SetRing(ring) = order {
                     self.trace.note(now, || {

@@ -267,7 +267,7 @@ impl World {
                     .note(self.now, || format!("n{} gives its guard up", index + 1));
                 if action == Action::KillHung {
                     self.with_invariants(|invariants, world| {
-                        invariants.check_hung_guard(world, index)
+                        invariants.check_hung_guard(world, index);
                     });
                 }
                 self.machines[index].guard = None;

@@ -483,7 +483,7 @@ impl World {
             }
             Action::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
             Action::RemoveFromLoopback(vips) => {
-                self.remove(index, process, vips, Entry::LoopbackAddress)
+                self.remove(index, process, vips, Entry::LoopbackAddress);
             }
             Action::Renew(vips) => self.renew(index, process, &vips, decided_at),
             Action::UpdateMoveRules if process.waits_for_kernel(&action) => {
@@ -496,7 +496,7 @@ impl World {
                 process.reports.push(Report::FenceInstalled);
             }
             Action::OpenFence(vips) if process.has_fence => {
-                self.open_fence(index, process, vips, decided_at)
+                self.open_fence(index, process, vips, decided_at);
             }
             Action::ExtendFence(vips) if process.has_fence => {
                 for vip in vips {

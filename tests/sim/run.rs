@@ -276,7 +276,7 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
             world.inject(&Fault::Neighbours {
                 machine,
                 reached: true,
-            })
+            });
         });
     }
 

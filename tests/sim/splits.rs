@@ -128,7 +128,7 @@ fn a_node_that_received_the_holder_after_it_lost_its_neighbours_takes_over() {
         world.inject(&Fault::Neighbours {
             machine,
             reached: true,
-        })
+        });
     });
     world.inject(&Fault::Neighbours {
         machine: 0,

@@ -139,7 +139,7 @@ impl Election {
                 self.report(VipState::Initialize, Cause::Ready, None, situation);
             }
             (Backup(_) | Claiming(..), Some(cause)) => {
-                self.report(VipState::Backup, cause, None, situation)
+                self.report(VipState::Backup, cause, None, situation);
             }
             (Backup(vacancy), None) => self.state = self.seek(vacancy, None, situation),
             (Claiming(vacancy, attempt), None) => {
@@ -380,7 +380,7 @@ impl Election {
             Releasing { .. } => {}
             // The order has expired before its confirmation arrived.
             Initialize | Backup(_) | Claiming(..) => {
-                self.actions.push(Action::Release { drain: false })
+                self.actions.push(Action::Release { drain: false });
             }
         }
     }

@@ -278,7 +278,7 @@ impl Guard {
             // A hold that has ended is neither renewed nor announced.
             Event::Deadline => {
                 self.steps
-                    .extend([Step::EndOverdueHolds, Step::Renew, Step::Announce])
+                    .extend([Step::EndOverdueHolds, Step::Renew, Step::Announce]);
             }
             Event::Finished(refused) => self.refused = refused,
             Event::Renewed(refused) => {
@@ -766,7 +766,7 @@ impl Guard {
     /// end.
     fn take_lingering(&mut self, now: Time) -> Vec<usize> {
         self.refused.iter().for_each(|vip| {
-            self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease())
+            self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease());
         });
         std::mem::take(&mut self.refused)
     }

@@ -201,7 +201,10 @@ impl Candidate {
         let Context { now, members, .. } = *context;
         let holder = election::holder(members, self.settings.id, now);
         match (state, holder) {
-            (VipState::Initialize, _) => (self.since, self.has_had_holder) = (now, false),
+            (VipState::Initialize, _) => {
+                self.since = now;
+                self.has_had_holder = false;
+            }
             (VipState::Backup, None) => {}
             (VipState::Backup, Some((holder, ..))) => {
                 self.has_had_holder = true;
@@ -497,7 +500,7 @@ impl Candidate {
                 .path
                 .record_hand_over(self.difference.is_some(), context.now),
             Cause::Priority if self.is_failback(theirs) => {
-                self.damping.record_hand_over(to, context.now)
+                self.damping.record_hand_over(to, context.now);
             }
             _ => {}
         }

@@ -252,7 +252,7 @@ impl Backend {
         if was_maint != is_maint {
             // There are no health checks in maintenance, so older results no longer apply.
             self.change(me, |backend| {
-                backend.all_endpoints().for_each(Endpoint::reset_health)
+                backend.all_endpoints().for_each(Endpoint::reset_health);
             });
             // A running node doesn't have to wait for the first check, as with a backend that a
             // reload has added.

@@ -450,7 +450,7 @@ mod tests {
             for _ in 0..6 {
                 let change = |backend: &mut Backend| match events % 6 {
                     0 | 1 => {
-                        _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO)
+                        _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO);
                     }
                     2 => _ = backend.eject(ADDRESS),
                     3 => backend.set_round_complete(false),

@@ -153,7 +153,7 @@ impl VipInstance {
                         self.candidate.record_hand_over(to, cause, context);
                     }
                     self.in_election(context, |election, _| {
-                        election.release(successor, cause, context.now)
+                        election.release(successor, cause, context.now);
                     });
                 }
             }
@@ -327,7 +327,7 @@ impl VipInstance {
         // The reason of the loss may have arrived since the last decision.
         self.candidate.update_obstacle(context);
         self.in_election(context, |election, situation| {
-            election.hold_ended(cause, situation)
+            election.hold_ended(cause, situation);
         });
     }
 
@@ -340,7 +340,7 @@ impl VipInstance {
         context: &Context<'_>,
     ) {
         self.in_election(context, |election, situation| {
-            election.probe_confirmed(requested_at, situation)
+            election.probe_confirmed(requested_at, situation);
         });
         for mac in senders {
             if self.in_election(context, |election, situation| {
@@ -357,11 +357,11 @@ impl VipInstance {
     /// Another machine has answered a probe for the address, or has announced it.
     pub(super) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.in_election(context, |election, situation| {
-            election.address_answered(mac, by_ip, situation)
+            election.address_answered(mac, by_ip, situation);
         });
         if self.is_holding() && self.is_offered {
             self.in_election(context, |election, _| {
-                election.release(None, Cause::Moved, context.now)
+                election.release(None, Cause::Moved, context.now);
             });
         } else if self.is_holding()
             || self.election.is_attempting() && !context.members.is_member_mac(self.id(), mac)

@@ -414,7 +414,7 @@ impl HealthCheck {
                 ));
             }
             (true, "") if self.rules.is_empty() => {
-                _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls")
+                _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls");
             }
             (true, _) => _ = check.set(key::SERVICE_CHECK_TLS, true),
         }

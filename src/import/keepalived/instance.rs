@@ -344,10 +344,10 @@ fn read_addresses(addresses: &mut Addresses, statement: &Line, report: &mut Repo
                 );
             }
             "-nodad" | "home" | "noprefixroute" => {
-                report.note(line, format!("`{word}`: not needed"))
+                report.note(line, format!("`{word}`: not needed"));
             }
             _ if latest.is_none() => {
-                report.left_out(line, format!("`{word}`: not a valid address of a VIP"))
+                report.left_out(line, format!("`{word}`: not a valid address of a VIP"));
             }
             _ => report.left_out(line, format!("`{word}`: not supported")),
         }

@@ -35,9 +35,9 @@ pub(super) fn read(block: &Line, vips: &mut [Instance], report: &mut Report) {
                 let text =
                     format!("route {quoted}: the node's own connections on it come from {source}");
                 if is_same {
-                    report.note(line, text)
+                    report.note(line, text);
                 } else {
-                    report.left_out(line, text)
+                    report.left_out(line, text);
                 }
             }
             Err(reason) => report.left_out(line, format!("route {quoted}: {reason}")),
@@ -55,7 +55,7 @@ fn parse(statement: &Line) -> Result<Route<'_>, String> {
             "to" | "unicast" | "inet" => {}
             "inet6" => route.is_ipv6 = true,
             "via" | "gw" => {
-                route.via = Some(address(words.find(|word| !word.starts_with("inet")))?)
+                route.via = Some(address(words.find(|word| !word.starts_with("inet")))?);
             }
             "src" => route.source = Some(address(words.next())?),
             "dev" | "oif" => route.device = words.next(),

@@ -275,7 +275,10 @@ impl Adoption {
                 && let Some(opened) = router.open(&vip.name, launcher)
             {
                 match opened.and_then(|raw| VrrpSocket::new(raw, vrrp, interface)) {
-                    Ok(socket) => (router.socket, router.advertise_at) = (Some(socket), None),
+                    Ok(socket) => {
+                        router.socket = Some(socket);
+                        router.advertise_at = None;
+                    }
                     Err(error) => router.fail(error.to_string(), now),
                 }
             }
@@ -382,7 +385,10 @@ impl Adoption {
                 )));
             }
             _ if now < *ends_at => {}
-            Step::Testing { .. } => (*step, *ends_at) = (Step::Displacing, now + STEP_TIME),
+            Step::Testing { .. } => {
+                *step = Step::Displacing;
+                *ends_at = now + STEP_TIME;
+            }
             Step::Acquiring => {
                 return Some(refusal(
                     &format!("this node could not acquire `{name}`"),

@@ -604,7 +604,7 @@ impl Driver {
                     .advertise(advertisement, &mut self.core, &self.report);
             }
             Output::Send { to, message } => {
-                self.network.send(to, message, &self.core, &self.report)
+                self.network.send(to, message, &self.core, &self.report);
             }
             Output::Order(vip, order) => {
                 let is_active = || {
@@ -650,7 +650,7 @@ impl Driver {
                 self.health.checks.check_paths(checks.collect());
             }
             Output::TryNeighbour { vip, address } => {
-                self.guard.order(&Order::TryNeighbour(vip, address))
+                self.guard.order(&Order::TryNeighbour(vip, address));
             }
             Output::PoolsChanged => {
                 self.network.mark_values_outdated();
@@ -661,7 +661,7 @@ impl Driver {
             }
             Output::CheckBackend { backend } => self.health.checks.check_now(backend),
             Output::PauseHealthChecks { backend, pause } => {
-                self.health.checks.pause(backend, pause)
+                self.health.checks.pause(backend, pause);
             }
             Output::OverrideChanged { entry } => {
                 self.network.mark_values_outdated();

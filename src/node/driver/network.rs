@@ -225,7 +225,7 @@ impl Network {
                     .inc_by(bytes_sent);
             }
             gossip::Report::Rejected(reason) => {
-                report.report_rejected(Channel::Gossip, reason, None)
+                report.report_rejected(Channel::Gossip, reason, None);
             }
             gossip::Report::Dropped { why, count } => {
                 let labels = ["gossip", why.as_str()];

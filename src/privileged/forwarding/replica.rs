@@ -234,7 +234,7 @@ impl Replica {
             // A replica sees no packets of its connection. It expires although the connection
             // continues, and only forged packets can end it.
             EntryState::Ended | EntryState::Expired | EntryState::Deleted => {
-                self.missing.push_back(connection)
+                self.missing.push_back(connection);
             }
         }
     }

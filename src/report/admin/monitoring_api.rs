@@ -170,7 +170,7 @@ fn wants_open_metrics(headers: &HeaderMap) -> bool {
                         .parse()
                         .ok()
                         .filter(|q| (0.0..=1.0).contains(q))
-                        .unwrap_or(0.0)
+                        .unwrap_or(0.0);
                 }
                 "version" => version = Some(value.trim().trim_matches('"')),
                 _ => {}

@@ -328,7 +328,7 @@ where
             match timeout(limits.idle_timeout, certificate.accept(stream)).await {
                 Ok(Ok(stream)) => serve_connection(Box::new(stream), client, context).await,
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "the TLS handshake of an admin connection failed")
+                    tracing::debug!(%error, "the TLS handshake of an admin connection failed");
                 }
                 Err(_idle) => {}
             }

@@ -198,9 +198,9 @@ impl Cluster {
         for web in ["web1", "web2"] {
             let web = self.lab.machine(web)?;
             if reachable {
-                machine.accept_packets_to(web)?
+                machine.accept_packets_to(web)?;
             } else {
-                machine.reject_packets_to(web)?
+                machine.reject_packets_to(web)?;
             }
         }
         Ok(())

@@ -135,9 +135,9 @@ fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Ou
         for web in ["web1", "web2"] {
             let web = lab.machine(web)?;
             if refuse {
-                ha1.reject_packets_to(web)?
+                ha1.reject_packets_to(web)?;
             } else {
-                ha1.accept_packets_to(web)?
+                ha1.accept_packets_to(web)?;
             }
         }
         Ok(())

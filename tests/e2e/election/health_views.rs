@@ -172,9 +172,9 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
     for cut in [true, false] {
         for node in nodes {
             if cut {
-                scene.lab.cut(node.name(), "web2")?
+                scene.lab.cut(node.name(), "web2")?;
             } else {
-                scene.lab.heal(node.name(), "web2")?
+                scene.lab.heal(node.name(), "web2")?;
             }
         }
         let view = if cut { "down" } else { "up" };

@@ -39,9 +39,9 @@ fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
     for other in ["ha2", "ha3"] {
         for (from, to) in [("ha1", other), (other, "ha1")] {
             if cut {
-                lab.cut(from, to)?
+                lab.cut(from, to)?;
             } else {
-                lab.heal(from, to)?
+                lab.heal(from, to)?;
             }
         }
     }

@@ -368,7 +368,7 @@ fn answer_with(listener: TcpListener, name: &'static [u8]) {
         listener
             .incoming()
             .flatten()
-            .for_each(|mut stream| drop(stream.write(name)))
+            .for_each(|mut stream| drop(stream.write(name)));
     });
 }
 

@@ -634,7 +634,7 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
         match series(query, false, began) {
             Err(error) => wrong.push(format!("{name}: {error}")),
             Ok(all) if all.is_empty() => {
-                wrong.push(format!("{name}: {}: nothing", annotation["name"]))
+                wrong.push(format!("{name}: {}: nothing", annotation["name"]));
             }
             Ok(all) => {
                 for label in texts

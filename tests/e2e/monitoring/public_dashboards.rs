@@ -207,7 +207,7 @@ pub(crate) fn judge(began: Instant) -> Result<Vec<String>, Box<dyn Error>> {
         match series(&filled(query), false, began) {
             Err(error) => wrong.push(error),
             Ok(all) if !all.iter().any(has_number) => {
-                wrong.push(format!("nothing: {}", filled(query)))
+                wrong.push(format!("nothing: {}", filled(query)));
             }
             Ok(all) => {
                 let missing = labels

@@ -267,9 +267,9 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
         let began = Instant::now();
         for web in ["web1", "web2"] {
             if refuse {
-                scene.lab.web(web)?.stop()?
+                scene.lab.web(web)?.stop()?;
             } else {
-                scene.lab.machine(web)?.unplug()?
+                scene.lab.machine(web)?.unplug()?;
             }
         }
         scene.lab.wait_for("clients to fail", PATIENCE, || {
@@ -282,9 +282,9 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
         }
         for web in ["web1", "web2"] {
             if refuse {
-                scene.lab.web(web)?.start()?
+                scene.lab.web(web)?.start()?;
             } else {
-                scene.lab.machine(web)?.plug()?
+                scene.lab.machine(web)?.plug()?;
             }
         }
         let back = Instant::now();

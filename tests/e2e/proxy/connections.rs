@@ -64,7 +64,7 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
             listener
                 .incoming()
                 .flatten()
-                .for_each(|stream| drop(answer(stream, name)))
+                .for_each(|stream| drop(answer(stream, name)));
         });
     }
     let folder = ha2.run_folder();

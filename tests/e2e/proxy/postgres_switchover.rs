@@ -84,7 +84,7 @@ impl<'a> Server<'a> {
             listener
                 .incoming()
                 .flatten()
-                .for_each(|client| report_role(client, &own))
+                .for_each(|client| report_role(client, &own));
         });
         Ok(Self {
             machine,

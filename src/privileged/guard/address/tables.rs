@@ -109,7 +109,7 @@ fn route(message: &RouteMessage) -> Route {
             }
             RouteAttribute::Priority(metric) => route.metric = *metric,
             RouteAttribute::Oif(interface) => {
-                route.paths.push((*interface, gateway(&message.attributes)))
+                route.paths.push((*interface, gateway(&message.attributes)));
             }
             RouteAttribute::MultiPath(hops) => {
                 route.paths.extend(

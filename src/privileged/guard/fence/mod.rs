@@ -116,7 +116,10 @@ impl Fence {
     pub(super) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
         let table = self.prepare_table(vips, links);
         match self.change(|_| table).await {
-            Ok(()) => (self.missing, self.install_at) = (None, None),
+            Ok(()) => {
+                self.missing = None;
+                self.install_at = None;
+            }
             Err(error) => {
                 self.missing = Some(explain(&error));
                 self.install_at = Some(now + RETRY_INTERVAL);

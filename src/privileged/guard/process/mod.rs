@@ -258,7 +258,7 @@ impl GuardProcess {
             Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
             Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
             Action::RemoveFromLoopback(vips) => {
-                leases.remove_from_loopback(&vips, guard, interfaces).await
+                leases.remove_from_loopback(&vips, guard, interfaces).await;
             }
             Action::Renew(vips) => {
                 firewall.renew(&vips, guard.vips(), interfaces);
@@ -272,12 +272,12 @@ impl GuardProcess {
             Action::OpenFence(vips) => {
                 firewall
                     .open_fence(Table::open, &vips, guard.vips(), interfaces)
-                    .await
+                    .await;
             }
             Action::ExtendFence(vips) => {
                 firewall
                     .open_fence(Table::extend, &vips, guard.vips(), interfaces)
-                    .await
+                    .await;
             }
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),

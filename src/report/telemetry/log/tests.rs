@@ -136,7 +136,7 @@ fn a_transition_is_one_line_of_json_with_its_fields() {
 #[test]
 fn a_transition_without_phases_has_no_such_fields() {
     let (text, _) = log_of(Format::Text, "info", || {
-        Event::of_transition("vi_1", &transition(None)).emit()
+        Event::of_transition("vi_1", &transition(None)).emit();
     });
     assert!(
         text.ends_with(
