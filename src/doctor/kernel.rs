@@ -221,9 +221,10 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
 
 fn check_features(case: &Case) -> Vec<Finding> {
     let check = |feature: &KernelFeature| {
-        Ok(match (feature.probe)()? {
-            true => Finding::ok(format!("the kernel has {}", feature.name)),
-            false => Finding::warning(feature.lack(), feature.hint()),
+        Ok(if (feature.probe)()? {
+            Finding::ok(format!("the kernel has {}", feature.name))
+        } else {
+            Finding::warning(feature.lack(), feature.hint())
         })
     };
     KernelFeature::used_by(&case.config)

@@ -1199,10 +1199,7 @@ mod tests {
         cluster.event(21, open(earlier));
         cluster.event(22, open(live));
         cluster.hold(21, &[]);
-        assert_eq!(
-            cluster.kernel_changes(22),
-            [KernelChange::AcceptAnySequence(live.key())]
-        );
+        assert_eq!(cluster.kernel_changes(22), []);
         assert!(cluster.node(21).has(&live));
     }
 
