@@ -52,7 +52,7 @@ impl Core {
                 }
             }
             Message::VoteRequest(request) => {
-                self.receive_vote_request(from, incarnation, request, now)
+                self.receive_vote_request(from, incarnation, request, now);
             }
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
         }

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
-use crate::netlink::{adopt_socket, open_socket, port, request};
+use crate::netlink::nf_tables::{
+    Batch, TableName, dump_elements, element, keys, read_changes, watch_changes,
+};
+use crate::netlink::{Version, adopt_socket, open_socket, port, request};
 
-use super::protocol::{DesiredState, Missing};
-use super::settings::{has_safe_flowtables, missing_setting};
-use super::table::{self, FAMILY};
+use super::protocol::{DesiredState, Key, Missing};
+use super::settings::missing_setting;
+use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to
 /// install missing rules.
@@ -30,9 +32,6 @@ pub(super) struct Rules {
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
     is_spare_due: bool,
-    /// The flowtable is added at the next check and not with the rules, because the kernel may have
-    /// to load modules for it.
-    is_flowtable_due: bool,
     check_at: Instant,
     pub(super) are_installed: bool,
     /// Why the kernel does not forward; `None` if it does.
@@ -48,7 +47,6 @@ impl Rules {
             changes: watch_changes()?,
             spare_owner: None,
             is_spare_due: false,
-            is_flowtable_due: false,
             check_at: Instant::now(),
             are_installed: false,
             missing: Some(Missing::starting()),
@@ -64,37 +62,64 @@ impl Rules {
         let installed = write(desired, &self.requests, &table_name(desired));
         self.install_spare(desired);
         self.are_installed = installed.is_ok();
-        self.is_flowtable_due = self.are_installed;
         self.check_settings(desired);
         if let Err(error) = installed {
             let hint =
                 "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)";
-            let reason = format!("the kernel refused the rules: {error}");
             self.missing = Some(Missing {
-                reason,
+                reason: format!("the kernel refused the rules: {error}"),
                 hint: hint.into(),
             });
         }
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused
-    /// them.
-    pub(super) fn maintain(&mut self, desired: &DesiredState) {
+    /// them. Returns whether the periodic check was due.
+    pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
         let was_changed = self.take_foreign_change(desired);
         // Before the first order, the name of the table and its content are unknown.
         if desired.frontends.is_empty() {
-            return;
+            return false;
         }
         let is_due = Instant::now() >= self.check_at;
         if was_changed || (is_due && !self.are_installed) {
             self.install(desired);
         } else if is_due {
             self.check_settings(desired);
-            self.install_flowtable(desired);
         }
         if self.is_spare_due {
             self.install_spare(desired);
         }
+        is_due
+    }
+
+    /// Reads the connections whose packets have fitted no conntrack entry. The next packet of each
+    /// one that `is_lost` gets a reset.
+    ///
+    /// The rules can't decide that alone: after `conntrack -F` no packet fits an entry.
+    pub(super) fn reset_lost(
+        &self,
+        desired: &DesiredState,
+        is_lost: impl Fn(Key) -> bool,
+    ) -> io::Result<()> {
+        let name = table_name(desired);
+        for version in Version::ALL {
+            let set = version.named("unknown");
+            let dump = request(&self.requests, &dump_elements(FAMILY, &name, &set))?.accepted()?;
+            let mut unknown = dump.iter().flat_map(|part| keys(part)).peekable();
+            if unknown.peek().is_some() {
+                let lost = unknown.filter(|key| table::read_key(key).is_some_and(&is_lost));
+                let mut batch = Batch::new(FAMILY, &name);
+                batch.empty_set(&set);
+                batch.add_expiring_elements(
+                    &version.named("lost"),
+                    lost.map(element),
+                    LONGEST_RETRANSMISSION,
+                );
+                request(&self.requests, &batch.encode())?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads the kernel's events. Returns whether another process has changed the table since the
@@ -122,14 +147,6 @@ impl Rules {
             installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 
-    fn install_flowtable(&mut self, desired: &DesiredState) {
-        if std::mem::take(&mut self.is_flowtable_due) && has_safe_flowtables() {
-            // If the kernel refuses this, it forwards all packets in the ordinary way.
-            let flowtable = table::add_flowtable(&table_name(desired), &desired.interfaces);
-            let _ = request(&self.requests, &flowtable.encode());
-        }
-    }
-
     fn check_settings(&mut self, desired: &DesiredState) {
         let frontends = desired.frontends.iter().map(|frontend| &frontend.address);
         self.missing = missing_setting(&desired.interfaces, frontends);
@@ -148,7 +165,11 @@ impl AsFd for Rules {
 fn write(desired: &DesiredState, socket: &OwnedFd, name: &TableName) -> io::Result<()> {
     let table = table::install(name, &desired.frontends);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-    send(&table).or_else(|_| send(&table.after_removal()))
+    send(&table).or_else(|_| send(&table.after_removal()))?;
+    for rules in table::optional_rules(name) {
+        let _ = send(&rules);
+    }
+    Ok(())
 }
 
 fn table_name(desired: &DesiredState) -> TableName {

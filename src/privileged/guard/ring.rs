@@ -46,6 +46,11 @@
 //! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack,
 //! so a firewall can drop them. The rules record whether copies are made, and whether any leave.
 //!
+//! The next node gets a copy on the VIP's interface, where its firewall may admit more than on the
+//! interface of the original. So the rules record the interfaces on which the host's firewall
+//! admits clients of a VIP, in the set `admitted`. From any other interface they pass on only TCP
+//! segments whose source has a route through it.
+//!
 //! A node in the ring would answer its own path checks, so the rules send these out. The kernel
 //! would refuse the replies, because their source is one of its own addresses. They get in as
 //! copies through the loopback interface, which firewalls admit. So the rules copy only packets
@@ -67,12 +72,13 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
-    TYPE_IPV4, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
+    Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING,
+    TYPE_INTERFACE_NAME, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys,
+    pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, octets, request};
-use chinthe_config::{TUNNEL, Transport};
+use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -107,6 +113,8 @@ pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_ST
 const UNUSED_PORT: u16 = 7780;
 /// How long the replies to a path check's packet are admitted. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
+/// How long an interface counts as open after the firewall has admitted a client of a VIP on it.
+const ADMISSION_LIFETIME: Duration = Duration::from_secs(600);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 
@@ -488,7 +496,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Dur
         table,
         "hides a VIP that this node has without holding it",
     );
-    let address = (TYPE_IPV4, 4);
+    let address = Version::IPV4.address;
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
     batch.add_expiring_set("draining", address, None, vips, lifetime);
     let senders = draining
@@ -529,6 +537,12 @@ fn place(version: Version, rule: Rule) -> Rule {
     version
         .destination(rule)
         .load_meta(Meta::InputInterface, version.next_register())
+}
+
+/// Continues `rule` for a packet from an interface that the host's firewall may block.
+fn from_doubtful_interface(version: Version, rule: Rule) -> Rule {
+    let elsewhere = place(version, from_network(rule)).not_in_set("places");
+    place(version, elsewhere).not_in_set("admitted")
 }
 
 /// Continues `rule` for a packet that is on its way round the ring.
@@ -659,12 +673,16 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         own_check.jump("own_check"),
         from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
         from_network(in_ring.clone().only_syn()).jump("returned_check"),
-        from_network(in_ring.clone().protocol_is(Transport::Udp.number())).jump("returned_check"),
+        from_network(in_ring.clone().only_udp()).jump("returned_check"),
         to(version, "moved")
             .only_after_syn()
             .jump("classify")
             .because("a new connection stays on this node"),
+        from_doubtful_interface(version, too_big.clone())
+            .accept()
+            .because("only for this node: its firewall may block this interface"),
         too_big
+            .clone()
             .jump("share")
             .because("'packet too big' can reach any node"),
     ];
@@ -708,6 +726,19 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             .jump("unclaimed"),
     ];
     batch.add_rules("late", &rules);
+
+    batch.add_filter_chain(
+        "input",
+        INPUT,
+        AFTER_FIREWALL,
+        "records where the host's firewall admits clients",
+    );
+    for admitted in [in_ring.clone().only_syn(), too_big] {
+        batch.add_rule(
+            "input",
+            &place(version, admitted).renew_in("admitted", ADMISSION_LIFETIME),
+        );
+    }
 
     batch.add_filter_chain(
         "postrouting",
@@ -755,30 +786,16 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
 
 /// Adds the chains that let this node check a VIP that it has itself.
 fn add_path_checks(batch: &mut Batch, version: Version) {
-    let (kind, length) = version.with_port();
-    let key = ((kind << 12 | kind) << 6 | TYPE_PROTOCOL, 2 * length + 4);
-    batch.keep_set("checks", NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None);
-    let source = (version.source_offset, 0);
-    let destination = (version.destination_offset, 2);
-    // Loads the address and the port of the check's socket, then those of the service, then the
-    // protocol.
-    let load_key = |rule: Rule, ends: [(u32, u32); 2]| {
-        let rule = ends.into_iter().zip([0, length / 4]).fold(
-            rule,
-            |rule, ((address, port), register)| {
-                let rule = rule.load(Header::Network, address, version.address.1, register);
-                rule.load(
-                    Header::Transport,
-                    port,
-                    2,
-                    register + version.next_register(),
-                )
-            },
-        );
-        rule.load_meta(Meta::IpProtocol, length / 2)
-    };
-    let deliver = |rule: Rule, ends| {
-        let running = load_key(rule, ends).in_set("checks").only_to_this_host();
+    let (kind, length) = version.connection();
+    let key = (kind << 6 | TYPE_PROTOCOL, length + 4);
+    batch.add_dynamic_set("checks", key, None);
+    // A key has the address and the port of the check's socket, then those of the service, then
+    // the protocol.
+
+    let reply = version.source_and_port(version.destination_and_port(Rule::new(), 0), length / 8);
+    let with_protocol = |ends: Rule| ends.load_meta(Meta::IpProtocol, length / 4);
+    let deliver = |ends| {
+        let running = with_protocol(ends).in_set("checks").only_to_this_host();
         version.destination(running).dup_towards().drop()
     };
 
@@ -789,7 +806,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "this node's path check has to leave, although the VIP is a local address",
     );
     let rules = [
-        load_key(Rule::new(), [source, destination]).renew_in("checks", CHECK_LIFETIME),
+        with_protocol(version.load_connection(Rule::new())).renew_in("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
         with_ttl(path_check::HOP_LIMIT)
             .load_bytes(&far_away)
@@ -803,7 +820,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "check_reply",
         "a reply to a running check has a local source, so it enters through lo",
     );
-    batch.add_rule("check_reply", &deliver(Rule::new(), [destination, source]));
+    batch.add_rule("check_reply", &deliver(reply));
 
     // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone
     // opens no connection, and the proxy itself answers this datagram. With a higher TTL the copy
@@ -812,7 +829,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         .ttl(Rule::new())
         .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
-    let datagram = returned.clone().protocol_is(Transport::Udp.number());
+    let datagram = returned.clone().only_udp();
     let datagram = datagram.bytes_are(Header::Transport, 4, &udp_length.to_be_bytes());
     // A rule compares at most 16 bytes at once.
     let parts = (UDP_HEADER..)
@@ -826,7 +843,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
         "the router has sent a running check back to this node",
     );
     for check in [returned.only_syn(), datagram] {
-        batch.add_rule("returned_check", &deliver(check, [source, destination]));
+        batch.add_rule("returned_check", &deliver(version.load_connection(check)));
     }
 }
 
@@ -854,16 +871,12 @@ fn add_sets(
         moved.interface_name != interface_name(TUNNEL)
     });
     let (kind, length) = version.address;
+    let place = (kind << 6 | TYPE_INTERFACE_NAME, length + 16);
+    batch.add_dynamic_set("admitted", place, None);
     let places = addresses
         .iter()
         .map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
-    batch.add_expiring_set(
-        "places",
-        (kind << 6 | TYPE_INTERFACE_NAME, length + 16),
-        None,
-        places,
-        lifetime,
-    );
+    batch.add_expiring_set("places", place, None, places, lifetime);
     for set in ["sent", "copied"] {
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
     }
@@ -893,10 +906,7 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
         "copy",
         &broadcast.drop().because("each node would start a circle"),
     );
-    // The next node gets the copy on the VIP's interface, where its firewall may admit more.
-    let forged = place(version, from_network(to(version, "on_link")))
-        .not_in_set("places")
-        .only_without_reverse_path();
+    let forged = from_doubtful_interface(version, Rule::new()).only_without_reverse_path();
     batch.add_rule(
         "copy",
         &forged

@@ -122,6 +122,7 @@ const NFT_NG_INCREMENTAL: u32 = 0;
 const NFT_NAT_SNAT: u32 = 0;
 const NFT_NAT_DNAT: u32 = 1;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NFT_REJECT_TCP_RST: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
@@ -147,10 +148,6 @@ impl Rule {
     /// Compares the number of the protocol above IP.
     pub(crate) fn protocol_is(self, protocol: u8) -> Self {
         self.meta_is(Meta::IpProtocol, &[protocol])
-    }
-
-    pub(crate) fn source_port_is(self, port: u16) -> Self {
-        self.bytes_are(Header::Transport, 0, &port.to_be_bytes())
     }
 
     pub(crate) fn destination_port_is(self, port: u16) -> Self {
@@ -217,7 +214,7 @@ impl Rule {
 
     /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at
     /// `checksum`. `offset` has to be even.
-    pub(super) fn store_with_checksum(
+    pub(crate) fn store_with_checksum(
         self,
         header: Header,
         offset: u32,
@@ -299,22 +296,26 @@ impl Rule {
 
     /// Continues if the packet is TCP with the flag SYN.
     pub(crate) fn only_syn(self) -> Self {
-        self.load_tcp_flags().has_any(&SYN)
+        self.only_tcp().load_tcp_flags().has_any(&SYN)
     }
 
     /// Continues if the packet is TCP with the flag ACK or RST, as all but the first one of a
     /// connection.
     pub(crate) fn only_after_syn(self) -> Self {
-        self.load_tcp_flags().has_any(&ACK_OR_RST)
+        self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
     }
 
-    /// Continues if the packet is TCP, and loads its flags.
-    fn load_tcp_flags(self) -> Self {
-        self.only_tcp().load(Header::Transport, TCP_FLAGS, 1, 0)
+    /// Loads the flags of a TCP packet.
+    pub(crate) fn load_tcp_flags(self) -> Self {
+        self.load(Header::Transport, TCP_FLAGS, 1, 0)
     }
 
     pub(crate) fn only_tcp(self) -> Self {
         self.protocol_is(libc::IPPROTO_TCP as u8)
+    }
+
+    pub(crate) fn only_udp(self) -> Self {
+        self.protocol_is(libc::IPPROTO_UDP as u8)
     }
 
     /// Lowers the maximum segment size that a TCP packet announces.
@@ -469,14 +470,6 @@ impl Rule {
     /// Keeps conntrack, and so NAT, away from the packet. This does not turn conntrack on.
     pub(crate) fn untracked(self) -> Self {
         self.expression("notrack", &Attributes::new())
-    }
-
-    /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
-    pub(crate) fn offload(self, flowtable: &str) -> Self {
-        self.expression(
-            "flow_offload",
-            &Attributes::new().name(NFTA_FLOW_TABLE_NAME, flowtable),
-        )
     }
 
     /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
@@ -646,6 +639,14 @@ impl Rule {
 
     pub(crate) fn drop(self) -> Self {
         self.immediate(NFT_REG_VERDICT, &verdict(NF_DROP, &Attributes::new()))
+    }
+
+    /// Drops a TCP packet, and replies with a reset. In prerouting that needs Linux 5.9.
+    pub(crate) fn reject(self) -> Self {
+        self.expression(
+            "reject",
+            &Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST)]),
+        )
     }
 
     pub(crate) fn jump(self, chain: &str) -> Self {

@@ -48,15 +48,6 @@ pub(crate) const NFTA_FIB_DREG: u16 = 1;
 pub(crate) const NFTA_FIB_RESULT: u16 = 2;
 pub(crate) const NFTA_FIB_FLAGS: u16 = 3;
 
-pub(crate) const NFTA_FLOW_TABLE_NAME: u16 = 1;
-
-pub(crate) const NFTA_FLOWTABLE_NAME: u16 = 2;
-pub(crate) const NFTA_FLOWTABLE_HOOK: u16 = 3;
-
-pub(crate) const NFTA_FLOWTABLE_HOOK_NUM: u16 = 1;
-pub(crate) const NFTA_FLOWTABLE_HOOK_PRIORITY: u16 = 2;
-pub(crate) const NFTA_FLOWTABLE_HOOK_DEVS: u16 = 3;
-
 pub(crate) const NFTA_FWD_SREG_DEV: u16 = 1;
 
 pub(crate) const NFTA_HASH_SREG: u16 = 1;
@@ -109,6 +100,8 @@ pub(crate) const NFTA_RANGE_SREG: u16 = 1;
 pub(crate) const NFTA_RANGE_OP: u16 = 2;
 pub(crate) const NFTA_RANGE_FROM_DATA: u16 = 3;
 pub(crate) const NFTA_RANGE_TO_DATA: u16 = 4;
+
+pub(crate) const NFTA_REJECT_TYPE: u16 = 1;
 
 pub(crate) const NFTA_RULE_CHAIN: u16 = 2;
 pub(crate) const NFTA_RULE_EXPRESSIONS: u16 = 4;
