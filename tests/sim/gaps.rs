@@ -120,8 +120,14 @@ pub(crate) fn check_gap(world: &mut World, random: &mut Random) -> Result<(), St
     let Some(holder) = holder.filter(|holder| has_successor(world, *holder)) else {
         return Ok(());
     };
+    let is_resignation_outdated = row == Row::Stop && has_higher_term_than(world, holder);
+    let timed_row = if is_resignation_outdated {
+        Row::PowerOff
+    } else {
+        row
+    };
     // A clock can be 3 % slow.
-    let limit = (row.limit(&world.common) + time_for_loss(world)) * 104 / 100 + ROUND_TRIPS;
+    let limit = (timed_row.limit(&world.common) + time_for_loss(world)) * 104 / 100 + ROUND_TRIPS;
     let began_at = world.now;
     for fault in row.faults(holder, machines) {
         world.inject(&fault);
@@ -161,6 +167,16 @@ fn has_successor(world: &World, holder: usize) -> bool {
     reaches_all
         && !world.backends.contains(&false)
         && others.any(|index| !world.common.majority || has_majority(index))
+}
+
+/// Whether the loser of a conflict has left a higher term behind. The holder advertises that term
+/// after its release, and a resignation that this advertisement overtakes counts as an old one.
+fn has_higher_term_than(world: &World, holder: usize) -> bool {
+    let term = |index: usize| {
+        let daemon = world.machines[index].daemon.as_ref();
+        daemon.map(|daemon| daemon.core.vips()[0].term())
+    };
+    (0..world.machines.len()).any(|index| term(index) > term(holder))
 }
 
 /// R4: each 2 % of the packet loss that a node has measured add a probe.
