@@ -48,6 +48,8 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         hang_timeout: Duration::from_millis(250),
         vips: vec![],
         last_seen: vec![],
+        voters: chinthe_core::Voters::default(),
+        can_vote: false,
     }
 }
 
