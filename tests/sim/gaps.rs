@@ -14,9 +14,11 @@ use crate::takeover::STEP;
 use crate::world::World;
 
 /// What the table leaves out: the round trips, and the work of guard and kernel.
-const ROUND_TRIPS: Duration = Duration::from_millis(15);
+const ROUND_TRIPS: Duration = Duration::from_millis(20);
 /// From the end of the old grants to the new hold: the next request, and the last probes.
 const VOTE: Duration = Duration::from_millis(50);
+/// The pause after a probe that a hung holder's kernel has still answered.
+const AFTER_REPLY: Duration = Duration::from_millis(10);
 
 /// A row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +63,9 @@ impl Row {
         match self {
             Self::Stop | Self::Crash => timing.probe_interval() * 2,
             Self::PowerOff | Self::Mute | Self::Deaf => silence.max(votes),
-            Self::Hang if common.fenced => silence.max(votes).max(timing.fence() + probes),
+            Self::Hang if common.fenced => silence
+                .max(votes)
+                .max(timing.fence() + AFTER_REPLY + probes),
             Self::Hang => silence.max(votes).max(timing.stale_time()),
             Self::LastingCuts => silence + votes * 2 + claim_time(common.vips),
         }

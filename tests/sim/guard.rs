@@ -685,7 +685,7 @@ impl World {
                 .for_each(|(_, address)| {
                     self.machines[index]
                         .kernel
-                        .set(address, entry, None, self.now)
+                        .set(address, entry, None, self.now);
                 });
         }
         process

@@ -122,7 +122,7 @@ impl World {
             Fault::Reload(machine) => self.reload(*machine),
             Fault::ChangeVoters { machine, voters } => self.change_voters(*machine, voters),
             Fault::ChangeAddresses { machine, addresses } => {
-                self.change_addresses(*machine, *addresses)
+                self.change_addresses(*machine, *addresses);
             }
             Fault::Upgrade(machine) => self.upgrade(*machine),
             Fault::Paths { machine, faults } => self.set_path_faults(*machine, *faults),
