@@ -354,7 +354,7 @@ fn every_documented_family_is_there_with_its_type() {
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
-        ("chinthe_vip_transitions_total", 2 * 26),
+        ("chinthe_vip_transitions_total", 2 * 27),
         ("chinthe_vip_conflicts_total", 2 * 2),
         ("chinthe_vip_announcements_total", 2 * 2),
         ("chinthe_failover_duration_seconds_count", 2 * 5),
