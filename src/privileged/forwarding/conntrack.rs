@@ -64,6 +64,7 @@ const IPS_SEEN_REPLY: u32 = 1 << 1;
 pub(super) const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
 
+const TCP_CONNTRACK_SYN_RECV: u8 = 2;
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
@@ -292,13 +293,15 @@ impl ConntrackEntry {
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
         let status = number(entry, CTA_STATUS).unwrap_or(0);
         let mark = number(entry, CTA_MARK).unwrap_or(0);
+        let tcp_state = tcp_state(entry);
         // A client's reset may be forged, so it counts only if conntrack has accepted it.
-        let state = if mark & ENDED == ENDED || tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE) {
+        let state = if mark & ENDED == ENDED || tcp_state == Some(TCP_CONNTRACK_CLOSE) {
             EntryState::Ended
-        } else if status & IPS_ASSURED != 0 {
-            EntryState::Open
-        } else {
+        } else if status & IPS_ASSURED == 0 || tcp_state == Some(TCP_CONNTRACK_SYN_RECV) {
+            // A new handshake through an old entry leaves it assured.
             EntryState::Opening
+        } else {
+            EntryState::Open
         };
         Some(Self {
             key: Key { client, frontend },
@@ -306,7 +309,7 @@ impl ConntrackEntry {
             source,
             state,
             is_replied: status & IPS_SEEN_REPLY != 0,
-            is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
+            is_half_closed: tcp_state == Some(TCP_CONNTRACK_CLOSE_WAIT),
             time_left: number(entry, CTA_TIMEOUT)
                 .map(|seconds| Duration::from_secs(seconds.into())),
         })

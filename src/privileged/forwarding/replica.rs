@@ -218,7 +218,6 @@ impl Replica {
         let key = connection.key();
         let is_held = self.holds(key);
         match state {
-            EntryState::Opening => {}
             EntryState::Open => {
                 self.begin(
                     Known {
@@ -229,6 +228,9 @@ impl Replica {
                 );
             }
             _ if !self.has(&connection) => {}
+            // The client uses its port again, before the former holder has reported the end.
+            EntryState::Opening if is_held => self.close_everywhere(key),
+            EntryState::Opening => {}
             EntryState::Ended if is_held || self.has_just_forwarded(key) => self.close_ended(key),
             EntryState::Expired if is_held => self.close_ended(key),
             // A replica sees no packets of its connection. It expires although the connection
@@ -281,7 +283,7 @@ impl Replica {
         let had_dump = std::mem::replace(&mut self.has_dump, true);
         for Entry { connection, .. } in in_state(EntryState::Open) {
             // On a node without the VIP, an earlier forwarder has added the entry.
-            let began = self.held.contains(&connection.frontend.ip()).then_some(now);
+            let began = self.holds(connection.key()).then_some(now);
             self.begin(Known::new(*connection, began), had_dump && began.is_some());
         }
         let dumped = keys(EntryState::Open);
@@ -457,7 +459,7 @@ impl Replica {
                 {
                     return self.recover(connection);
                 }
-                let is_held = self.held.contains(&vip);
+                let is_held = self.holds(key);
                 let stays = |known: &Known| {
                     known.connection == connection
                         || bulk_sync
@@ -473,7 +475,13 @@ impl Replica {
                     }
                 }
             }
-            Change::Closed(key) => self.remove_replica(key),
+            Change::Closed(key) => {
+                // The former holder means an earlier connection of the same client port.
+                let began = self.open.get(&key).and_then(|known| known.began);
+                if !(self.holds(key) && began.is_some_and(|began| now < began + RESYNC_DELAY)) {
+                    self.remove_replica(key);
+                }
+            }
             Change::Complete => {
                 let Some((began, synced)) = peer.synced.take() else {
                     return;
@@ -527,11 +535,7 @@ impl Replica {
         }
         if self.bulk_sync_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
             let changes = bulk_sync(&self.held, &self.open);
-            for outgoing in self
-                .peers
-                .values_mut()
-                .filter_map(|peer| peer.outgoing.as_mut())
-            {
+            for outgoing in self.streams_mut() {
                 outgoing.add_bulk_sync(&changes);
             }
         }
@@ -560,7 +564,12 @@ impl Replica {
             std::iter::from_fn(|| self.moved.pop_front()).map(KernelChange::AcceptAnySequence);
         let waiting: Vec<KernelChange> = missing.chain(moved).take(count).collect();
         // The client may have used its port again meanwhile.
-        changes.retain(|change| !matches!(change, KernelChange::Expire(key) if self.has_key(*key)));
+        changes.retain(|change| match change {
+            KernelChange::Expire(key) | KernelChange::Remove(key) => {
+                !self.open.get(key).is_some_and(|known| known.is_young)
+            }
+            _ => true,
+        });
         for change in waiting {
             // The connection may have ended meanwhile.
             match (change, self.open.get_mut(&change.key())) {
@@ -640,10 +649,15 @@ impl Replica {
 
     /// Replaces the connection with the same client and frontend.
     fn insert(&mut self, known: Known) {
-        if let Some(before) = self.open.insert(known.connection.key(), known) {
-            self.count(&before.connection).open -= 1;
-        }
+        self.forget(known.connection.key());
+        self.open.insert(known.connection.key(), known);
         self.count(&known.connection).open += 1;
+    }
+
+    fn forget(&mut self, key: Key) -> Option<Known> {
+        let known = self.open.remove(&key)?;
+        self.count(&known.connection).open -= 1;
+        Some(known)
     }
 
     /// Removes an entry from the kernel, and ends its connection on all nodes.
@@ -668,24 +682,18 @@ impl Replica {
 
     /// A connection of this node has ended.
     fn close_everywhere(&mut self, key: Key) {
-        if let Some(known) = self.open.remove(&key) {
-            self.count(&known.connection).open -= 1;
-            if !known.is_young {
-                if let Some(recovery) = &mut self.recovery {
-                    recovery.ended.insert(key);
-                }
-                self.send_to_peers(&Change::Closed(key));
+        if self.forget(key).is_some_and(|known| !known.is_young) {
+            if let Some(recovery) = &mut self.recovery {
+                recovery.ended.insert(key);
             }
+            self.send_to_peers(&Change::Closed(key));
         }
     }
 
-    /// A connection of another node has ended. If the client's port has a young one here, that is a
-    /// later connection.
+    /// A connection of another node has ended.
     fn remove_replica(&mut self, key: Key) {
-        if let Some(known) = self.open.get(&key).copied().filter(|known| !known.is_young) {
-            self.open.remove(&key);
-            self.count(&known.connection).open -= 1;
-            self.kernel_changes.push(KernelChange::Remove(key));
+        if self.forget(key).is_some() {
+            self.remove_entry(key);
         }
     }
 
@@ -709,6 +717,12 @@ impl Replica {
             .filter_map(|peer| peer.outgoing.as_ref())
     }
 
+    fn streams_mut(&mut self) -> impl Iterator<Item = &mut Outgoing> {
+        self.peers
+            .values_mut()
+            .filter_map(|peer| peer.outgoing.as_mut())
+    }
+
     /// Whether this node holds the VIP of a connection.
     fn holds(&self, key: Key) -> bool {
         self.held.contains(&key.frontend.ip())
@@ -721,11 +735,7 @@ impl Replica {
     }
 
     fn send_to_peers(&mut self, change: &Change) {
-        for outgoing in self
-            .peers
-            .values_mut()
-            .filter_map(|peer| peer.outgoing.as_mut())
-        {
+        for outgoing in self.streams_mut() {
             outgoing.add(change.clone());
         }
     }
@@ -1301,6 +1311,43 @@ mod tests {
             cluster.kernel_changes(21),
             [KernelChange::Expire(renewed.key())]
         );
+    }
+
+    #[test]
+    fn the_late_end_of_a_connection_leaves_the_next_one_of_its_port_to_the_new_holder() {
+        let reused = connection(1, 11);
+        let opening = Entry {
+            state: EntryState::Opening,
+            ..open(reused)
+        };
+        // The new holder reads the kernel's events before the message, or after it.
+        for are_events_first in [true, false] {
+            let mut cluster = Cluster::new(&[21, 22]);
+            cluster.event(21, open(reused));
+            cluster.kernel_changes(22);
+            cluster.hold(21, &[]);
+            cluster.hold(22, &[VIP]);
+            cluster.node(22).take_kernel_changes(usize::MAX);
+
+            let arrives = |cluster: &mut Cluster| {
+                let now = cluster.now;
+                cluster
+                    .node(22)
+                    .apply(address(21, 0).ip(), Change::Closed(reused.key()), now);
+            };
+
+            if !are_events_first {
+                arrives(&mut cluster);
+            }
+            cluster.event(22, opening);
+            cluster.event(22, open(reused));
+            if are_events_first {
+                cluster.exchange(20);
+                arrives(&mut cluster);
+            }
+            assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), []);
+            assert!(cluster.node(22).has(&reused));
+        }
     }
 
     #[test]
