@@ -76,14 +76,14 @@ impl ForwarderProcess {
                 return self.clean_up_after_lease();
             }
             self.read_events()?;
-            let reconciler = &self.reconciler;
-            if self.rules.maintain(&reconciler.desired)
-                && reconciler.knows_all_connections(Instant::now())
+            let Reconciler {
+                replica, desired, ..
+            } = &self.reconciler;
+            if self.rules.maintain(desired)
+                && replica.knows_all_connections(desired.longest_lease, Instant::now())
             {
                 // Fails while the table is missing. The clients send their packets again.
-                let _ = self
-                    .rules
-                    .reset_lost(&reconciler.desired, |key| reconciler.is_lost(key));
+                let _ = self.rules.reset_lost(desired, |key| replica.is_lost(key));
             }
             self.change_kernel(BACKLOG_PER_ROUND)?;
             let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
@@ -233,7 +233,7 @@ impl ForwarderProcess {
         {
             let are_all = self
                 .conntrack
-                .queue_closed(|closed| self.reconciler.is_held_elsewhere(closed))?;
+                .queue_closed(|closed| self.reconciler.replica.is_held_elsewhere(closed))?;
             // The others get another turn after the next comparison.
             self.reconciler.findings.has_unfinished_closes |= !are_all;
         }

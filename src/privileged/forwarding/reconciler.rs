@@ -16,7 +16,7 @@ use crate::launcher::scope::Scope;
 use super::conntrack::{ConntrackEntry, Entry, EntryState};
 use super::expected::Repair;
 use super::limits;
-use super::protocol::{Change, Connection, DesiredState, Key, Message};
+use super::protocol::{Change, Connection, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a
@@ -36,8 +36,6 @@ pub(super) struct Reconciler {
     pub(super) desired: DesiredState,
     /// The addresses of this host at the last order or comparison.
     own_addresses: BTreeSet<IpAddr>,
-    /// When this node last took a VIP.
-    taken_at: Instant,
     compare_at: Instant,
     /// The time of the next comparison if the findings are urgent.
     urgent_compare_at: Instant,
@@ -79,7 +77,6 @@ impl Reconciler {
             replica: Replica::default(),
             desired: DesiredState::default(),
             own_addresses: BTreeSet::new(),
-            taken_at: now,
             compare_at: now,
             urgent_compare_at: now,
             findings: Findings::default(),
@@ -105,9 +102,7 @@ impl Reconciler {
         let frontends = desired.frontends.iter().map(|frontend| frontend.address);
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
         self.replica.set_held(&desired.held, now);
-        if !desired.held.is_subset(&self.desired.held) {
-            self.taken_at = now;
-        }
+
         if !self.desired.held.is_subset(&desired.held) {
             // The entries are replicas now, but have the timeouts of their last packets. More are
             // on their way.
@@ -152,21 +147,8 @@ impl Reconciler {
         self.findings.has_deletions |=
             entry.state == EntryState::Deleted && self.replica.has(&entry.connection);
         self.has_closed_connections |=
-            entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
+            entry.state == EntryState::Ended && self.replica.is_held_elsewhere(&entry.connection);
         self.replica.handle_entry(&entry, now);
-    }
-
-    /// Whether no other node can still send this holder a connection. A former holder that has
-    /// paused can do so until its lease has ended.
-    pub(super) fn knows_all_connections(&self, now: Instant) -> bool {
-        !self.desired.held.is_empty()
-            && now >= self.taken_at + self.desired.longest_lease
-            && !self.replica.is_receiving()
-    }
-
-    /// Whether this node holds the VIP of this connection, and doesn't have the connection.
-    pub(super) fn is_lost(&self, key: Key) -> bool {
-        self.desired.held.contains(&key.frontend.ip()) && !self.replica.has_key(key)
     }
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
@@ -244,20 +226,11 @@ impl Reconciler {
             began + (time * COMPARE_FACTOR).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
     }
 
-    /// Whether the connection is to one of the services, and this node does not hold its VIP.
-    pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
-        !self.desired.held.contains(&connection.frontend.ip())
-            && self
-                .desired
-                .frontends
-                .iter()
-                .any(|frontend| frontend.address == connection.frontend)
-    }
-
     /// The packets of such a client have to reach the holder as they are, so this host must have no
     /// NAT entry.
     fn is_local_client_of_another_holder(&self, connection: &Connection) -> bool {
-        self.own_addresses.contains(&connection.client.ip()) && self.is_held_elsewhere(connection)
+        self.own_addresses.contains(&connection.client.ip())
+            && self.replica.is_held_elsewhere(connection)
     }
 
     /// The waiting changes, and up to `count` changes of the backlog.
@@ -292,7 +265,7 @@ impl Reconciler {
         let owners = self.replica.port_owners(&conflicts);
         conflicts.retain(|connection| {
             let is_owner = owners.get(&connection.reply_key()) == Some(&connection.key());
-            self.replica.has(connection) && (is_owner || self.is_held_elsewhere(connection))
+            self.replica.has(connection) && (is_owner || self.replica.is_held_elsewhere(connection))
         });
         let replace = |connection: Connection| {
             let [reply, original] =
@@ -425,19 +398,29 @@ mod tests {
     fn an_unknown_connection_is_lost_only_on_a_holder_whose_predecessor_cannot_return() {
         let (mut reconciler, now) = started(false, &[connection(1)]);
         let unknown = connection(2).key();
-        assert!(!reconciler.knows_all_connections(now + 60 * SECOND));
-        assert!(!reconciler.is_lost(unknown));
-        let holder = DesiredState {
-            longest_lease: 6 * SECOND,
-            ..desired(true)
-        };
-        reconciler.set_desired(holder, own_addresses(), now + 60 * SECOND);
-        assert!(!reconciler.knows_all_connections(now + 65 * SECOND));
-        assert!(reconciler.knows_all_connections(now + 66 * SECOND));
-        assert!(reconciler.is_lost(unknown));
+        let lease = 6 * SECOND;
+        assert!(
+            !reconciler
+                .replica
+                .knows_all_connections(lease, now + 60 * SECOND)
+        );
+        assert!(!reconciler.replica.is_lost(unknown));
+
+        reconciler.set_desired(desired(true), own_addresses(), now + 60 * SECOND);
+        assert!(
+            !reconciler
+                .replica
+                .knows_all_connections(lease, now + 65 * SECOND)
+        );
+        assert!(
+            reconciler
+                .replica
+                .knows_all_connections(lease, now + 66 * SECOND)
+        );
+        assert!(reconciler.replica.is_lost(unknown));
         // After `conntrack -F` the packets of this connection are unknown to the kernel, too.
         reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
-        assert!(!reconciler.is_lost(connection(1).key()));
+        assert!(!reconciler.replica.is_lost(connection(1).key()));
     }
 
     #[test]

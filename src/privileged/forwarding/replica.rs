@@ -80,6 +80,8 @@ pub struct Replica {
     /// The addresses of the VIPs that this node has released within [`RELEASE_TIME`], with the time
     /// of the release.
     released: BTreeMap<IpAddr, Instant>,
+    /// When this node last took a VIP.
+    taken_at: Option<Instant>,
     /// When this node sends its connections again, because it has taken a VIP.
     bulk_sync_at: Option<Instant>,
     /// A holder has begun its first bulk sync to this node, and no bulk sync has ended since. If
@@ -196,6 +198,7 @@ impl Replica {
         }
         let taken: BTreeSet<IpAddr> = held.difference(&self.held).copied().collect();
         if !taken.is_empty() {
+            self.taken_at = Some(now);
             self.bulk_sync_at = Some(now + RESYNC_DELAY);
         }
         if !self.held.is_subset(held) {
@@ -301,15 +304,23 @@ impl Replica {
             .is_some_and(|known| known.connection == *connection)
     }
 
-    /// Whether a connection between this client and this frontend is open.
-    pub(super) fn has_key(&self, key: Key) -> bool {
-        self.open.contains_key(&key)
+    /// Whether this node holds the VIP of this connection, and doesn't have the connection.
+    pub(super) fn is_lost(&self, key: Key) -> bool {
+        self.holds(key) && !self.open.contains_key(&key)
     }
 
-    /// Whether a peer is sending all its connections, or may still send those that were lost before
-    /// this forwarder's start.
-    pub(super) fn is_receiving(&self) -> bool {
-        self.recovery.is_some() || self.peers.values().any(|peer| peer.synced.is_some())
+    /// Whether no other node can still send this holder a connection. A former holder that has
+    /// paused can do so until its `lease` has ended.
+    pub(super) fn knows_all_connections(&self, lease: Duration, now: Instant) -> bool {
+        self.taken_at.is_some_and(|at| now >= at + lease)
+            && !self.held.is_empty()
+            && self.recovery.is_none()
+            && self.peers.values().all(|peer| peer.synced.is_none())
+    }
+
+    /// Whether the connection is to one of the services, and this node does not hold its VIP.
+    pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
+        !self.holds(connection.key()) && self.frontends.contains(&connection.frontend)
     }
 
     /// The connection that may use the [source port](Connection::reply_key) of each of these. While
@@ -515,11 +526,11 @@ impl Replica {
     /// Adds a connection that was lost in this holder's kernel before the forwarder started.
     fn recover(&mut self, connection: Connection) {
         let key = connection.key();
-        let is_lost = self
+        let may_be_open = self
             .recovery
             .as_ref()
             .is_some_and(|recovery| !recovery.ended.contains(&key));
-        if is_lost && self.holds(key) && !self.has_key(key) {
+        if may_be_open && self.is_lost(key) {
             self.add_replica(connection);
             // This node's bulk sync may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));

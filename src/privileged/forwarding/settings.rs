@@ -37,15 +37,13 @@ pub(super) fn missing_setting<'a>(
     // For IPv6, this one setting decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
     let is_off = |(version, name): &(&str, &str)| {
-        let path = format!("/proc/sys/net/{version}/conf/{name}/forwarding");
-        fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
+        network_setting(&format!("{version}/conf/{name}/forwarding")) == Some(0)
     };
     let (version, name) = settings.find(is_off)?;
     let setting = interface_setting(version, name, "forwarding");
     // This setting changes those of all interfaces, if it changes itself. The backends' replies may
     // arrive on another one.
-    let is_off_everywhere =
-        fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0");
+    let is_off_everywhere = network_setting("ipv4/ip_forward") == Some(0);
     let all = if version == "ipv4" && is_off_everywhere {
         "net.ipv4.ip_forward"
     } else {
@@ -60,7 +58,11 @@ pub(super) fn missing_setting<'a>(
 /// A setting of conntrack, by its name below `net.netfilter`. `None` while the kernel has not
 /// loaded that part.
 pub fn conntrack_setting(name: &str) -> Option<u64> {
-    fs::read_to_string(format!("/proc/sys/net/netfilter/{name}"))
+    network_setting(&format!("netfilter/{name}"))
+}
+
+fn network_setting(path: &str) -> Option<u64> {
+    fs::read_to_string(format!("/proc/sys/net/{path}"))
         .ok()?
         .trim()
         .parse()
