@@ -1,50 +1,52 @@
-//! Smooth weighted round robin, as in nginx.
+//! Smooth weighted round robin.
 //!
 //! A target with weight 3 does not get three connections in a row: its turns are spread over the
 //! cycle. The cycle is computed when weights change. Workers then share one atomic counter and need
 //! no lock.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
 /// The order in which connections use the targets, as indexes into `weights`.
 ///
 /// Index `i` occurs `weights[i] / gcd(weights)` times. The cycle is empty if all weights are 0. The
-/// computation takes (length of the cycle) × (number of weights) steps.
+/// control loop calls this, so it takes only (length of the cycle) × log(number of different
+/// weights) steps.
+///
+/// Targets of equal weight form a *group*, whose turns they take in the order of the configuration.
+/// The turns of each group are evenly spaced. If each target had its own spacing, the turns of
+/// 1,000 equal ones would all fall together, and those of a heavy one in between.
 pub(super) fn cycle(weights: &[u16]) -> Vec<usize> {
-    let divisor = weights
+    let divisor = weights.iter().copied().fold(0, greatest_common_divisor);
+    let mut groups = BTreeMap::<u16, Vec<usize>>::new();
+    for (index, weight) in weights
         .iter()
-        .copied()
-        .map(i64::from)
-        .fold(0, greatest_common_divisor);
-    if divisor == 0 {
-        return Vec::new();
+        .enumerate()
+        .filter(|(_, weight)| **weight > 0)
+    {
+        groups.entry(weight / divisor).or_default().push(index);
     }
-    let weights: Vec<i64> = weights
-        .iter()
-        .map(|weight| i64::from(*weight) / divisor)
+    let groups: Vec<_> = groups.into_iter().rev().collect();
+    // The next turn of each group: its place in the cycle as a fraction of 2^32, the group, and the
+    // number of the turn. Of equal places, the group with the highest weight comes first.
+    let mut due: BinaryHeap<_> = (0..groups.len())
+        .map(|group| Reverse((0, group, 0)))
         .collect();
-    let length: i64 = weights.iter().sum();
-    let mut credits = vec![0; weights.len()];
-    (0..length)
-        .map(|_| next(&weights, &mut credits, length))
-        .collect()
-}
-
-/// Adds each weight to its credit, then chooses the highest credit and subtracts the sum of all
-/// weights from it.
-fn next(weights: &[i64], credits: &mut [i64], sum: i64) -> usize {
-    let mut highest = 0;
-    for index in 0..weights.len() {
-        credits[index] += weights[index];
-        // Of equal credits the first one wins, so equal weights follow the order of the
-        // configuration.
-        if credits[index] > credits[highest] {
-            highest = index;
+    let mut cycle = Vec::new();
+    while let Some(Reverse((_, group, turn))) = due.pop() {
+        let (weight, targets) = &groups[group];
+        cycle.push(targets[turn % targets.len()]);
+        let turns = usize::from(*weight) * targets.len();
+        let next = turn + 1;
+        if next < turns {
+            let place = ((next as u64) << 32) / turns as u64;
+            due.push(Reverse((place, group, next)));
         }
     }
-    credits[highest] -= sum;
-    highest
+    cycle
 }
 
-fn greatest_common_divisor(a: i64, b: i64) -> i64 {
+fn greatest_common_divisor(a: u16, b: u16) -> u16 {
     if b == 0 {
         a
     } else {
@@ -65,8 +67,28 @@ mod tests {
 
     #[test]
     fn the_turns_of_a_heavy_weight_are_spread_over_the_cycle() {
-        assert_eq!(cycle(&[5, 1, 1]), [0, 0, 1, 0, 2, 0, 0]);
+        assert_eq!(cycle(&[5, 1, 1]), [0, 1, 0, 0, 2, 0, 0]);
         assert_eq!(cycle(&[1, 2, 3]), [2, 1, 0, 2, 1, 2]);
+    }
+
+    #[test]
+    fn a_heavy_target_is_spread_among_many_light_ones() {
+        let mut weights = vec![1; 1000];
+        weights[0] = 250;
+        let cycle = cycle(&weights);
+        let turns: Vec<usize> = (0..cycle.len()).filter(|turn| cycle[*turn] == 0).collect();
+        assert!(
+            turns
+                .windows(2)
+                .all(|pair| (4..=6).contains(&(pair[1] - pair[0])))
+        );
+    }
+
+    /// With one pass over all targets for each turn, this would take ten billion steps.
+    #[test]
+    fn the_cycle_of_the_largest_service_has_all_turns() {
+        let weights: Vec<u16> = (1..=250).cycle().take(10_000).collect();
+        assert_eq!(cycle(&weights).len(), 1_255_000);
     }
 
     #[test]
@@ -82,7 +104,7 @@ mod tests {
             weights in prop::collection::vec(0u16..=256, 0..12),
         ) {
             let cycle = cycle(&weights);
-            let divisor = weights.iter().copied().map(i64::from).fold(0, greatest_common_divisor);
+            let divisor = i64::from(weights.iter().copied().fold(0, greatest_common_divisor));
             for (index, weight) in weights.iter().enumerate() {
                 let turns = cycle.iter().filter(|picked| **picked == index).count() as i64;
                 prop_assert_eq!(turns * divisor, i64::from(*weight));
