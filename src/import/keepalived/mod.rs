@@ -116,8 +116,12 @@ const GLOBALS: &Unconverted = &[
     (
         LeftOut,
         "chinthe sends no mail; use its metrics for alerts",
-        "notification_email notification_email_from smtp_server smtp_connect_timeout smtp_alert smtp_alert_vrrp \
-         email_faults",
+        "smtp_alert smtp_alert_vrrp smtp_alert_checker",
+    ),
+    (
+        Note,
+        "chinthe sends no mail",
+        "notification_email notification_email_from smtp_server smtp_connect_timeout smtp_helo_name email_faults",
     ),
     (Note, "checks run as the daemon's user", "script_user"),
     (

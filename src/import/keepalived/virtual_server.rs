@@ -40,6 +40,11 @@ const SETTINGS: &Unconverted = &[
     ),
     (LeftOut, "not supported", "quorum hysteresis"),
     (
+        Decide,
+        "included files, conditions and variables are not read",
+        "include* @* $* ~*",
+    ),
+    (
         LeftOut,
         "health checks have the node's own address, and no mark",
         "bindto bind_if bind_port fwmark",
@@ -239,7 +244,8 @@ pub(super) fn remark(
         .iter()
         .chain(SETTINGS)
         .find(|(_, _, keywords)| contains(keywords, statement.keyword()));
-    let (severity, reason) = row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| {
+    // keepalived logs a keyword that it doesn't know, and serves all the same.
+    let (severity, reason) = row.map_or((LeftOut, "unknown keyword"), |(severity, reason, _)| {
         (*severity, *reason)
     });
     service.remark(

@@ -1420,6 +1420,45 @@ fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
 }
 
 #[test]
+fn a_keyword_that_keepalived_only_logs_is_reported_and_switches_no_service_off() {
+    let import = |line: &str| {
+        let server = format!("real_server 10.0.0.3 80 {{\n TCP_CHECK {{\n {line}\n }}\n }}");
+        import_texts(
+            &format!("virtual_server 10.0.0.9 80 {{\n {server}\n}}\n"),
+            "",
+        )
+        .expect("the file has a service")
+    };
+    let ignored = import("nb_get_retry 3");
+    assert_eq!(config(&ignored).services.len(), 1);
+    let reported = remarks(&ignored, Severity::LeftOut);
+    assert!(
+        reported
+            .iter()
+            .any(|line| line.contains("`nb_get_retry 3`")),
+        "{reported:?}"
+    );
+    // keepalived does read these lines, and they can have any effect.
+    for line in ["include check.conf", "@ha1 connect_port 81", "$CHECK"] {
+        assert_eq!(config(&import(line)).services.len(), 0, "{line}");
+    }
+}
+
+#[test]
+fn mail_settings_leave_something_out_only_with_smtp_alert() {
+    let is_complete = |alert: &str| {
+        let mail = "notification_email {\n a@example.net\n }\n smtp_server 10.0.0.1\n smtp_connect_timeout 30";
+        let instance =
+            format!("interface eth0\n {alert}\n virtual_ipaddress {{\n 10.0.0.9/24\n }}");
+        let text = format!("global_defs {{\n {mail}\n}}\nvrrp_instance a {{\n {instance}\n}}\n");
+        let imported = import_texts(&text, "").expect("the file has a VIP");
+        remarks(&imported, Severity::LeftOut).is_empty()
+    };
+    assert!(is_complete(""));
+    assert!(!is_complete("smtp_alert"));
+}
+
+#[test]
 fn a_virtual_server_becomes_a_service() {
     let text = "virtual_server 10.0.0.9 80 {\n delay_loop 6\n lb_algo wrr\n lb_kind NAT\n protocol TCP\n real_server 10.0.0.3 8080 {\n weight 3\n TCP_CHECK {\n connect_timeout 3\n retry 2\n }\n }\n real_server 2001:db8::4 80 {\n }\n}\n";
     let service = only_service(&import_texts(text, "").expect("the file has a service"));
