@@ -20,6 +20,7 @@ mod patterns;
 mod report;
 mod services;
 mod toml_text;
+mod value;
 mod vips;
 mod words;
 

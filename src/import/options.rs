@@ -1,72 +1,74 @@
 //! Options of chinthe with their values, as the importer collects them.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::time::Duration;
 
+use chinthe_config as config;
 use chinthe_config::options::{self as key, Setting};
-use chinthe_config::{self as config, duration_text};
 
-use super::toml_text::{list, options_text, quoted};
+use super::toml_text::options_text;
+use super::value::Value;
 
-/// Values as TOML, by the option's path in the table of options: `service.check.interval`.
+/// Values by the option's path in the table of options: `service.check.interval`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Options(BTreeMap<&'static str, String>);
+pub(super) struct Options(BTreeMap<&'static str, Value>);
 
 impl Options {
     /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its
     /// previous one.
-    pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: impl Display) -> bool {
+    pub(super) fn set(
+        &mut self,
+        key: impl Into<&'static Setting>,
+        value: impl Into<Value>,
+    ) -> bool {
         let setting = key.into();
-        let value = value.to_string();
-        let is_valid = config::accepts(setting, &value);
+        let value = value.into();
+        let is_valid = config::accepts(setting, &value.to_string());
         if is_valid {
             self.0.insert(setting.path, value);
         }
         is_valid
     }
 
-    pub(super) fn set_text(&mut self, key: impl Into<&'static Setting>, text: &str) -> bool {
-        self.set(key, quoted(text))
+    /// Sets an option to the decimal number in a word of an imported file.
+    pub(super) fn set_number(&mut self, key: impl Into<&'static Setting>, word: &str) -> bool {
+        word.parse()
+            .is_ok_and(|number| self.set(key, Value::Integer(number)))
     }
 
-    pub(super) fn set_duration(
-        &mut self,
-        key: impl Into<&'static Setting>,
-        duration: Duration,
-    ) -> bool {
-        self.set_text(key, &duration_text(duration))
-    }
-
-    /// Sets the `steps` of the health check, unless there are none. Several steps have a line each.
-    pub(super) fn set_steps(&mut self, steps: &[String]) -> bool {
-        match steps {
-            [] => true,
-            [step] => self.set(key::SERVICE_CHECK_STEPS, format!("[{step}]")),
-            _ => self.set(
-                key::SERVICE_CHECK_STEPS,
-                format!("[\n    {},\n]", steps.join(",\n    ")),
-            ),
-        }
+    /// Sets the `steps` of the health check, unless there are none.
+    pub(super) fn set_steps(&mut self, steps: Vec<Value>) -> bool {
+        steps.is_empty() || self.set(key::SERVICE_CHECK_STEPS, Value::List(steps))
     }
 
     /// Adds texts to the end of a list. Returns whether chinthe accepts the result.
     pub(super) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
         let setting = key.into();
-        let added = list(texts);
-        let known = self
-            .get(setting)
-            .and_then(|known| known.strip_suffix(']'))
-            .filter(|known| *known != "[");
-        let all = known.map_or(added.clone(), |known| format!("{known}, {}", &added[1..]));
-        self.set(setting, all)
+        let mut items = match self.get(setting) {
+            Some(Value::List(known)) => known.clone(),
+            _ => Vec::new(),
+        };
+        items.extend(texts.iter().map(Value::from));
+        self.set(setting, Value::List(items))
     }
 
-    pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&str> {
-        self.0.get(key.into().path).map(String::as_str)
+    pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&Value> {
+        self.0.get(key.into().path)
     }
 
-    pub(super) fn remove(&mut self, key: impl Into<&'static Setting>) -> Option<String> {
+    /// The value of an option, if it is a text.
+    pub(super) fn text(&self, key: impl Into<&'static Setting>) -> Option<&str> {
+        match self.get(key)? {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Whether an option has this value.
+    pub(super) fn is(&self, key: impl Into<&'static Setting>, value: impl Into<Value>) -> bool {
+        self.get(key) == Some(&value.into())
+    }
+
+    pub(super) fn remove(&mut self, key: impl Into<&'static Setting>) -> Option<Value> {
         self.0.remove(key.into().path)
     }
 

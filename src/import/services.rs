@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::options::Options;
 use super::report::{Report, Severity};
+use super::value::Value;
 use chinthe_config::options::{self as key, NEVER};
 
 /// The default port of chinthe's admin server.
@@ -63,8 +64,7 @@ impl Backend {
     /// `None` for a backend with a host name.
     pub(super) fn socket_address(&self) -> Option<SocketAddr> {
         self.options
-            .get(key::SERVICE_BACKEND_ADDRESS)?
-            .trim_matches('"')
+            .text(key::SERVICE_BACKEND_ADDRESS)?
             .parse()
             .ok()
     }
@@ -75,9 +75,9 @@ impl Service {
     /// that are always written.
     pub(super) fn new(file: usize, line: usize, origin: String) -> Self {
         let mut options = Options::default();
-        options.set_text(key::SERVICE_BALANCE, "roundrobin");
-        options.set_text(key::SERVICE_CHECK_TYPE, "tcp");
-        options.set_text(key::SERVICE_CHECK_INTERVAL, "2s");
+        options.set(key::SERVICE_BALANCE, "roundrobin");
+        options.set(key::SERVICE_CHECK_TYPE, "tcp");
+        options.set(key::SERVICE_CHECK_INTERVAL, "2s");
         options.set(key::SERVICE_CHECK_FALL, 3);
         options.set(key::SERVICE_CHECK_RISE, 2);
         let (name, listen, backends, decisions) = Default::default();
@@ -101,12 +101,11 @@ impl Service {
         client: Option<Duration>,
         server: Option<Duration>,
     ) {
+        self.options.set(key::SERVICE_TIMEOUT_CONNECT, connect);
         self.options
-            .set_duration(key::SERVICE_TIMEOUT_CONNECT, connect);
+            .set(key::SERVICE_TIMEOUT_CLIENT, client.unwrap_or(NEVER));
         self.options
-            .set_duration(key::SERVICE_TIMEOUT_CLIENT, client.unwrap_or(NEVER));
-        self.options
-            .set_duration(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
+            .set(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
     }
 
     /// Moves what all health checks have in common from the backends to the service. Other backends
@@ -117,16 +116,16 @@ impl Service {
             let mut check = backend.options.take(key::SERVICE_CHECK);
             if !backend.is_checked {
                 check = Options::default();
-                check.set_text(key::SERVICE_CHECK_TYPE, "none");
+                check.set(key::SERVICE_CHECK_TYPE, "none");
             }
             if tests_role(&check) {
                 check.set(key::SERVICE_CHECK_TESTS_ROLE, true);
             }
             checks.push(check);
         }
-        let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).map(str::to_owned);
+        let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).cloned();
         // Most options belong to one type. A backend of the type `none` gets none of them.
-        let is_none = |check: &Options| kind(check).as_deref() == Some("\"none\"");
+        let is_none = |check: &Options| check.is(key::SERVICE_CHECK_TYPE, "none");
         let first = checks
             .iter()
             .find(|check| !is_none(check))
@@ -170,7 +169,7 @@ impl Service {
     }
 
     pub(super) fn is_enabled(&self) -> bool {
-        self.decisions.is_empty() && self.options.get(key::SERVICE_ENABLED) != Some("false")
+        self.decisions.is_empty() && !self.options.is(key::SERVICE_ENABLED, false)
     }
 
     /// Reports that `subject` is not carried over. [`Severity::Decide`] disables the service.
@@ -201,8 +200,8 @@ fn tests_role(check: &Options) -> bool {
     const PATHS: &str = "/primary /master /leader /standby-leader /read-write /replica /slave /sync /synchronous \
                          /async /asynchronous";
     /// Patroni's API treats `/` like `/primary`.
-    const PATRONI_PORT: &str = "8008";
-    let is_patroni = check.get(key::SERVICE_CHECK_PORT) == Some(PATRONI_PORT);
+    const PATRONI_PORT: u16 = 8008;
+    let is_patroni = check.is(key::SERVICE_CHECK_PORT, PATRONI_PORT);
     let texts = [
         key::SERVICE_CHECK_PATH.setting,
         key::SERVICE_CHECK_REQUEST.setting,
@@ -211,6 +210,7 @@ fn tests_role(check: &Options) -> bool {
     let mut words = texts
         .into_iter()
         .filter_map(|text| check.get(text))
+        .flat_map(Value::texts)
         .flat_map(|text| text.split(['"', ' ', '?']));
     // `role:` begins a line of Redis' `INFO`.
     words.any(|word| {
@@ -234,7 +234,7 @@ pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> 
         let listen = known.listen.clone();
         let protection = |service: &Service| {
             let rules = [key::SERVICE_ALLOW, key::SERVICE_DENY]
-                .map(|key| service.options.get(key).map(str::to_owned));
+                .map(|key| service.options.get(key).cloned());
             (rules, service.is_enabled())
         };
         if known.is_enabled() && protection(known) != protection(&service) {

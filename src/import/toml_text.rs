@@ -4,18 +4,19 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use chinthe_config::MAX_RANGE_PORTS;
 use chinthe_config::options::{self as key, Kind, Setting};
-use chinthe_config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::{Cluster, file_name};
 use super::keepalived::{Instance, Script, without_prefix};
 use super::options::Options;
 use super::report::Report;
 use super::services::Service;
+use super::value::{Cell, Value, assignment, cell, list};
 use super::vips::{Track, Vip};
 
-/// In bytes between the braces. With its key, the line stays within 100 columns.
-const LONGEST_INLINE_TABLE: usize = 85;
+/// In bytes, with the braces. With its key, the line stays within 100 columns.
+const LONGEST_INLINE_TABLE: usize = 89;
 
 pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     let mut out = Lines(String::new());
@@ -29,13 +30,13 @@ pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     ));
     out.line("# Use the same file on every node. Check it with `chinthe check`.");
     out.line("[cluster]");
-    out.value("name", quoted(&cluster.name));
+    out.value("name", &cluster.name);
     out.value("seeds", list(&cluster.seeds));
-    out.value("secret_file", quoted("/etc/chinthe/secret"));
+    out.value("secret_file", "/etc/chinthe/secret");
     if !cluster.nodes.is_empty() {
         out.header("[cluster.nodes]");
         for (name, address) in &cluster.nodes {
-            out.value(&key(name), quoted(&address.to_string()));
+            out.value(name, &address.to_string());
         }
     }
     for table in ["log", "proxy"] {
@@ -67,15 +68,15 @@ pub(super) fn options_text(table: &str, options: &Options) -> String {
 
 fn write_check(out: &mut Lines, script: &Script) {
     out.header("[[check]]");
-    out.value("name", quoted(&script.name));
+    out.value("name", &script.name);
     match &script.watched {
-        Some(("process", name)) => out.value("process", quoted(name)),
-        Some((key, value)) => return out.value(key, quoted(value)),
+        Some(("process", name)) => out.value("process", name),
+        Some((key, value)) => return out.value(key, value),
         None => out.value("command", list(&script.command)),
     }
-    out.value("interval", duration(script.interval));
+    out.value("interval", script.interval);
     if let Some(timeout) = script.timeout {
-        out.value("timeout", duration(timeout));
+        out.value("timeout", timeout);
     }
     out.value("fall", script.fall);
     out.value("rise", script.rise);
@@ -83,76 +84,67 @@ fn write_check(out: &mut Lines, script: &Script) {
 
 fn write_vip(out: &mut Lines, vip: &Vip) {
     out.header("[[vip]]");
-    out.value("name", quoted(&vip.name));
+    out.value("name", &vip.name);
     match &vip.addresses[..] {
-        [address] => out.value("address", quoted(address)),
+        [address] => out.value("address", address),
         addresses => out.value("addresses", list(addresses)),
     }
     let first = vip.first();
-    out.common_or_per_node("interface", vip, |node| Some(quoted(&node.interface)));
-    out.per_node("priority", vip, |node| Some(node.priority.to_string()));
+    out.common_or_per_node("interface", vip, |node| Some(Value::from(&node.interface)));
+    out.per_node("priority", vip, |node| Some(node.priority.into()));
     // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the
     // `vrrp` line.
-    out.value("advertisement_interval", quoted("100ms"));
+    out.value("advertisement_interval", "100ms");
     out.common_or_per_node("preempt", vip, |node| {
-        (!node.preempt).then(|| "false".to_owned())
+        (!node.preempt).then_some(Value::Boolean(false))
     });
     out.common_or_per_node("preempt_delay", vip, |node| {
-        node.preempt_delay.filter(|_| node.preempt).map(duration)
+        node.preempt_delay.filter(|_| node.preempt).map(Value::from)
     });
     if let Some(group) = &first.group {
-        out.value("group", quoted(group));
+        out.value("group", group);
     }
     if !vip.track.is_empty() {
-        let entries: Vec<String> = vip.track.iter().map(track_entry).collect();
-        out.value("track", format_args!("[{}]", entries.join(", ")));
+        let entries = vip.track.iter().map(track_entry);
+        out.value("track", Value::List(entries.collect()));
     }
     if !first.routes.is_empty() {
-        out.value("routes", format_args!("[{}]", first.routes.join(", ")));
+        out.value("routes", Value::List(first.routes.clone()));
     }
     for (key, command) in &first.notify {
         out.value(key, list(command));
     }
     if let Some(vrrp) = vrrp_table(vip) {
-        out.value("# vrrp", vrrp);
+        out.line(format_args!("# vrrp = {vrrp}"));
     }
 }
 
-fn track_entry(track: &Track) -> String {
-    let reverse = if track.weight.reverse {
-        ", reverse = true"
-    } else {
-        ""
-    };
-    format!(
-        "{{ {} = {}, weight = {}{reverse} }}",
-        track.key,
-        quoted(&track.name),
-        track.weight.weight
-    )
+fn track_entry(track: &Track) -> Value {
+    let mut cells = vec![
+        cell(track.key, &track.name),
+        cell("weight", track.weight.weight),
+    ];
+    if track.weight.reverse {
+        cells.push(cell("reverse", true));
+    }
+    Value::Table(cells)
 }
 
 /// The settings of VRRP on the wire, which are written as a comment: only a migration needs them.
-fn vrrp_table(vip: &Vip) -> Option<String> {
+fn vrrp_table(vip: &Vip) -> Option<Value> {
     let instance = vip.first();
     let is_ipv6 = instance.advertised.first()?.is_ipv6();
     let version = if is_ipv6 { 3 } else { instance.version };
-    let mut cells = vec![
-        format!("vrid = {}", instance.vrid?),
-        format!("version = {version}"),
-    ];
-    cells.extend(
-        instance
-            .password
-            .as_ref()
-            .map(|password| format!("auth_pass = {}", quoted(password))),
-    );
+    let mut cells = vec![cell("vrid", instance.vrid?), cell("version", version)];
+    if let Some(password) = &instance.password {
+        cells.push(cell("auth_pass", password));
+    }
     if vip.peers.is_empty() {
-        cells.push("mode = \"multicast\"".to_owned());
+        cells.push(cell("mode", "multicast"));
     } else {
-        cells.push("mode = \"unicast\"".to_owned());
+        cells.push(cell("mode", "unicast"));
         let peers = vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6);
-        cells.push(format!("peers = {}", list(peers)));
+        cells.push(cell("peers", list(peers)));
     }
     let mut interval = instance
         .advertisement_interval
@@ -160,18 +152,18 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
     if version == 2 {
         interval = Duration::from_secs((interval + Duration::from_millis(500)).as_secs().max(1));
     }
-    cells.push(format!("advertisement_interval = {}", duration(interval)));
+    cells.push(cell("advertisement_interval", interval));
     let advertised = instance.advertised.iter().map(ToString::to_string);
     if advertised
         .clone()
         .ne(vip.addresses.iter().map(|address| without_prefix(address)))
     {
-        cells.push(format!("addresses = {}", list(advertised)));
+        cells.push(cell("addresses", list(advertised)));
     }
     if instance.advertised_on != instance.interface {
-        cells.push(format!("interface = {}", quoted(&instance.advertised_on)));
+        cells.push(cell("interface", &instance.advertised_on));
     }
-    Some(format!("{{ {} }}", cells.join(", ")))
+    Some(Value::Table(cells))
 }
 
 fn write_service(out: &mut Lines, service: &Service, report: &Report, range_ports: &mut usize) {
@@ -205,20 +197,20 @@ fn write_service(out: &mut Lines, service: &Service, report: &Report, range_port
         out.line("# If the service works without them, remove `enabled = false`.");
         options.set(key::SERVICE_ENABLED, false);
     }
-    options.set_text(key::SERVICE_NAME, &service.name);
+    options.set(key::SERVICE_NAME, &service.name);
     options.set(key::SERVICE_LISTEN, listen_list(service, range_ports));
     out.line("[[service]]");
     out.options("service", &options);
     for backend in &service.backends {
         let mut options = backend.options.clone();
-        options.set_text(key::SERVICE_BACKEND_NAME, &backend.name);
+        options.set(key::SERVICE_BACKEND_NAME, &backend.name);
         out.header("[[service.backend]]");
         out.options("service.backend", &options);
     }
 }
 
 /// Writes consecutive ports as a range, as long as the file may have more `range_ports`.
-fn listen_list(service: &Service, range_ports: &mut usize) -> String {
+fn listen_list(service: &Service, range_ports: &mut usize) -> Value {
     let mut addresses: Vec<_> = service
         .listen
         .iter()
@@ -257,8 +249,8 @@ impl Lines {
         self.line(header);
     }
 
-    fn value(&mut self, key: &str, value: impl Display) {
-        self.line(format_args!("{key} = {value}"));
+    fn value(&mut self, key: &str, value: impl Into<Value>) {
+        self.line(assignment(&cell(key, value)));
     }
 
     /// Writes one value if all imported nodes have it, so that it applies to further nodes, too.
@@ -266,9 +258,9 @@ impl Lines {
         &mut self,
         option: &str,
         vip: &Vip,
-        value: impl Fn(&Instance) -> Option<String>,
+        value: impl Fn(&Instance) -> Option<Value>,
     ) {
-        let is_common = |first: &String| {
+        let is_common = |first: &Value| {
             vip.is_on_all_nodes
                 && vip
                     .instances
@@ -282,18 +274,16 @@ impl Lines {
     }
 
     /// Writes an inline table of the nodes that have a value, if there are any.
-    fn per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<String>) {
-        let cell = |(node, instance): &(String, Instance)| {
-            Some(format!("{} = {}", key(node), value(instance)?))
-        };
-        self.inline_table(option, vip.instances.iter().filter_map(cell));
+    fn per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<Value>) {
+        let instances = vip.instances.iter();
+        let cells = instances.filter_map(|(node, instance)| Some(cell(node, value(instance)?)));
+        self.inline_table(option, cells.collect());
     }
 
     /// Writes nothing if there are no cells.
-    fn inline_table(&mut self, key: &str, cells: impl Iterator<Item = String>) {
-        let cells: Vec<String> = cells.collect();
+    fn inline_table(&mut self, key: &str, cells: Vec<Cell>) {
         if !cells.is_empty() {
-            self.value(key, format_args!("{{ {} }}", cells.join(", ")));
+            self.value(key, Value::Table(cells));
         }
     }
 
@@ -308,84 +298,47 @@ impl Lines {
                 _ => None,
             };
             if let Some(inner) = inner {
-                let cells: Vec<String> = Setting::below(inner)
-                    .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner)?)))
+                let cells: Vec<Cell> = Setting::below(inner)
+                    .filter_map(|inner| Some(cell(inner.key(), options.get(inner)?.clone())))
                     .collect();
-                let line = cells.join(", ");
-                if line.len() > LONGEST_INLINE_TABLE || line.contains('\n') {
+                let is_long = Value::Table(cells.clone()).to_string().len() > LONGEST_INLINE_TABLE;
+                if is_long || cells.iter().any(|cell| several_steps(cell).is_some()) {
                     long_tables.push((setting.path, cells));
                 } else {
-                    self.inline_table(setting.key(), cells.into_iter());
+                    self.inline_table(setting.key(), cells);
                 }
             } else if let Some(value) = options.get(setting) {
-                self.value(setting.key(), value);
+                self.value(setting.key(), value.clone());
             }
         }
         for (path, cells) in long_tables {
             self.header(&format!("[{path}]"));
-            self.line(cells.join("\n"));
-        }
-    }
-}
-
-fn duration(duration: Duration) -> String {
-    quoted(&duration_text(duration))
-}
-
-pub(super) fn list(items: impl IntoIterator<Item: Display>) -> String {
-    format!(
-        "[{}]",
-        items
-            .into_iter()
-            .map(|item| quoted(&item.to_string()))
-            .collect::<Vec<_>>()
-            .join(", ")
-    )
-}
-
-/// An entry of a health check's `steps`.
-pub(super) fn step(key: &str, value: &str) -> String {
-    step_with(key, value, &[])
-}
-
-/// An entry of `steps` with further cells, such as `negate = true`.
-pub(super) fn step_with(key: &str, value: &str, cells: &[String]) -> String {
-    format!(
-        "{{ {key} = {}{} }}",
-        quoted(value),
-        cells
-            .iter()
-            .map(|cell| format!(", {cell}"))
-            .collect::<String>()
-    )
-}
-
-/// A key with a dot needs quotes.
-fn key(name: &str) -> String {
-    if name.contains('.') {
-        quoted(name)
-    } else {
-        name.to_owned()
-    }
-}
-
-/// A basic string of TOML.
-pub(super) fn quoted(text: &str) -> String {
-    let mut out = String::from("\"");
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => out.extend(['\\', c]),
-            '\r' => out.push_str("\\r"),
-            '\n' => out.push_str("\\n"),
-            '\t' => out.push_str("\\t"),
-            c if c.is_control() => {
-                write!(out, "\\u{:04X}", u32::from(c)).expect("writing to a String doesn't fail");
+            for cell in &cells {
+                self.long_cell(cell);
             }
-            c => out.push(c),
         }
     }
-    out.push('"');
-    out
+
+    /// Several steps of a health check have a line each.
+    fn long_cell(&mut self, cell: &Cell) {
+        let Some(steps) = several_steps(cell) else {
+            return self.line(assignment(cell));
+        };
+        self.line(format_args!("{} = [", cell.0));
+        for step in steps {
+            self.line(format_args!("    {step},"));
+        }
+        self.line("]");
+    }
+}
+
+fn several_steps((name, value): &Cell) -> Option<&[Value]> {
+    match value {
+        Value::List(steps) if name == key::SERVICE_CHECK_STEPS.setting.key() && steps.len() > 1 => {
+            Some(steps)
+        }
+        _ => None,
+    }
 }
 
 /// Control characters are not valid in a comment, and a line break would end it.

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use super::super::line::Line;
 use super::super::report::{Report, Severity};
 use super::super::services::Service;
-use super::super::toml_text::list;
+use super::super::value::{Value, list};
 use chinthe_config::IpNet;
 use chinthe_config::options::{self as key, Key};
 
@@ -211,9 +211,10 @@ fn limit_per_client(
     let limit = limit.saturating_sub(includes_new.into());
     // Of several rules, the lowest limit counts.
     let known = service.options.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE);
-    let limit = known
-        .and_then(|known| known.parse().ok())
-        .map_or(limit, |known| limit.min(known));
+    let limit = match known {
+        Some(Value::Integer(known)) => Value::Integer(i128::from(limit).min(*known)),
+        _ => limit.into(),
+    };
     service
         .options
         .set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit)

@@ -7,7 +7,7 @@ use super::super::line::Line;
 use super::super::options::Options;
 use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
-use super::super::toml_text::{list, step, step_with};
+use super::super::value::{Value, cell, list, step, step_with};
 use super::super::words::bytes;
 use super::command::Command;
 use super::formats::Formats;
@@ -162,12 +162,12 @@ impl HealthCheck {
             ("ldap-check", []) => return self.set_steps(ldap_steps()),
             _ => return false,
         };
-        self.options.set_text(key::SERVICE_CHECK_TYPE, kind)
-            && user.is_none_or(|user| self.options.set_text(key::SERVICE_CHECK_USER, user))
-            && login.is_none_or(|login| self.options.set_text(key::SERVICE_CHECK_LOGIN, login))
+        self.options.set(key::SERVICE_CHECK_TYPE, kind)
+            && user.is_none_or(|user| self.options.set(key::SERVICE_CHECK_USER, *user))
+            && login.is_none_or(|login| self.options.set(key::SERVICE_CHECK_LOGIN, login))
     }
 
-    fn set_steps(&mut self, steps: Vec<String>) -> bool {
+    fn set_steps(&mut self, steps: Vec<Value>) -> bool {
         self.rules = steps.into_iter().map(Rule::Step).collect();
         true
     }
@@ -230,13 +230,13 @@ impl HealthCheck {
         }
         let text = request.text();
         let is_set = bytes(&text) == text.as_bytes()
-            && self.options.set_text(key::SERVICE_CHECK_TYPE, "http")
-            && self.options.set_text(key::SERVICE_CHECK_REQUEST, &text)
+            && self.options.set(key::SERVICE_CHECK_TYPE, "http")
+            && self.options.set(key::SERVICE_CHECK_REQUEST, &text)
             && self.options.set(key::SERVICE_CHECK_STRICT, true)
             && (count == 0
                 || self
                     .options
-                    .set_text(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
+                    .set(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
         self.rules = rules;
         is_set.then_some(()).ok_or((option, OTHER_CHECK))
     }
@@ -250,9 +250,9 @@ impl HealthCheck {
     ) -> Result<(), Refusal> {
         let mut check = options.clone();
         if !server.parameters.has("check") {
-            check.set_text(key::SERVICE_CHECK_TYPE, "none");
+            check.set(key::SERVICE_CHECK_TYPE, "none");
         } else if let Some(command) = &self.command {
-            check.set_text(key::SERVICE_CHECK_TYPE, "exec");
+            check.set(key::SERVICE_CHECK_TYPE, "exec");
             check.set(key::SERVICE_CHECK_COMMAND, list(command.words(server)));
         } else {
             check.extend(self.options.clone());
@@ -356,11 +356,8 @@ impl HealthCheck {
         let mut further = connections[1..].iter();
         let steps = self.rules.iter().filter_map(|rule| match rule {
             Rule::Connect(_) => further.next().map(|Connect { port, tls, .. }| {
-                format!(
-                    "{{ connect = {}{} }}",
-                    port.unwrap_or(server.port),
-                    if *tls { ", tls = true" } else { "" }
-                )
+                let tls = tls.then(|| cell("tls", true));
+                step_with("connect", port.unwrap_or(server.port), tls)
             }),
             Rule::Request(request) => Some(send_step(&request.text())),
             Rule::Status(codes) => Some(step("expect_status", &codes_text(codes))),
@@ -378,18 +375,17 @@ impl HealthCheck {
                 (is_like_clients && (is_v2 || parameters.has("send-proxy"))).then_some("none")
             }
         };
-        let is_set = check.set_steps(&steps.collect::<Vec<_>>())
+        let is_set = check.set_steps(steps.collect())
             && port.is_none_or(|port| check.set(key::SERVICE_CHECK_PORT, port))
-            && address.is_none_or(|address| check.set_text(key::SERVICE_CHECK_ADDRESS, &address))
-            && header.is_none_or(|header| check.set_text(key::SERVICE_CHECK_SEND_PROXY, header));
+            && address.is_none_or(|address| check.set(key::SERVICE_CHECK_ADDRESS, &address))
+            && header.is_none_or(|header| check.set(key::SERVICE_CHECK_SEND_PROXY, header));
         if !is_set {
             return Err(("check", OTHER_CHECK));
         }
         let kind = self
             .options
-            .get(key::SERVICE_CHECK_TYPE)
-            .unwrap_or_default()
-            .trim_matches('"');
+            .text(key::SERVICE_CHECK_TYPE)
+            .unwrap_or_default();
         let protocols = ["check-proto", "proto"]
             .into_iter()
             .filter_map(|name| Some((name, parameters.value(name)?)));
@@ -414,7 +410,7 @@ impl HealthCheck {
                 ));
             }
             (true, "") if self.rules.is_empty() => {
-                _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls");
+                _ = check.set(key::SERVICE_CHECK_TYPE, "tls");
             }
             (true, _) => _ = check.set(key::SERVICE_CHECK_TLS, true),
         }
@@ -464,17 +460,14 @@ impl HealthCheck {
         let [connect, Some(answer)] = self.timeouts else {
             return Ok(());
         };
-        let interval = check
-            .get(key::SERVICE_CHECK_INTERVAL)
-            .map(|text| text.trim_matches('"'));
+        let interval = check.text(key::SERVICE_CHECK_INTERVAL);
         let interval = interval.and_then(parse_duration).unwrap_or(INTERVAL);
         let waits_for_answer = self.options != Options::default()
             || self.rules.iter().any(|rule| matches!(rule, Rule::Step(_)));
         let connect = connect.unwrap_or(interval).min(interval);
         let limit = if waits_for_answer { answer } else { connect };
-        let is_set = (limit == interval || check.set_duration(key::SERVICE_CHECK_TIMEOUT, limit))
-            && (!waits_for_answer
-                || check.set_duration(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
+        let is_set = (limit == interval || check.set(key::SERVICE_CHECK_TIMEOUT, limit))
+            && (!waits_for_answer || check.set(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
         is_set
             .then_some(())
             .ok_or(("check", "`timeout check` is too long"))
@@ -492,7 +485,7 @@ fn add_tls(
         .server_name
         .as_deref()
         .or(server.ip.is_none().then_some("off"));
-    if !name.is_none_or(|name| check.set_text(key::SERVICE_CHECK_SERVER_NAME, name)) {
+    if !name.is_none_or(|name| check.set(key::SERVICE_CHECK_SERVER_NAME, name)) {
         return Err(("check-sni", OTHER_CHECK));
     }
     if !connect
@@ -511,13 +504,13 @@ fn add_tls(
     let file = folder.map_or(file.to_owned(), |folder| {
         format!("{}/{file}", folder.trim_end_matches('/'))
     });
-    if !file.starts_with('/') || !check.set_text(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
+    if !file.starts_with('/') || !check.set(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
         return Err(("crt", "chinthe needs the file's whole path"));
     }
     // haproxy looks for the key in a second file.
     let key_file = format!("{file}.key");
     if (surroundings.host.file)(&key_file).is_some() {
-        check.set_text(key::SERVICE_CHECK_KEY_FILE, &key_file);
+        check.set(key::SERVICE_CHECK_KEY_FILE, &key_file);
     }
     Ok(())
 }
@@ -532,24 +525,22 @@ fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Ref
     let interval = parameters
         .value("agent-inter")
         .map_or(Some(INTERVAL), parse_duration);
-    let is_set = check.set(
+    let is_set = check.set_number(
         key::SERVICE_CHECK_AGENT_PORT,
         parameters.value("agent-port").unwrap_or_default(),
     ) && address.is_none_or(|(address, _)| {
-        check.set_text(key::SERVICE_CHECK_AGENT_ADDRESS, &address.to_string())
+        check.set(key::SERVICE_CHECK_AGENT_ADDRESS, &address.to_string())
     }) && parameters
         .value("agent-send")
-        .is_none_or(|text| check.set_text(key::SERVICE_CHECK_AGENT_SEND, text))
+        .is_none_or(|text| check.set(key::SERVICE_CHECK_AGENT_SEND, text))
         && check.set(key::SERVICE_CHECK_STRICT, true)
-        && interval.is_some_and(|interval| {
-            check.set_duration(key::SERVICE_CHECK_AGENT_INTERVAL, interval)
-        });
+        && interval.is_some_and(|interval| check.set(key::SERVICE_CHECK_AGENT_INTERVAL, interval));
     is_set.then_some(()).ok_or(("agent-check", OTHER_CHECK))
 }
 
 /// haproxy accepts every code of success, but a greeting of one line only.
-fn smtp_steps(verb: &str, domain: &str) -> Vec<String> {
-    let first_line = |pattern| step_with("expect", pattern, &["min_bytes = 4".to_owned()]);
+fn smtp_steps(verb: &str, domain: &str) -> Vec<Value> {
+    let first_line = |pattern| step_with("expect", pattern, [cell("min_bytes", 4)]);
     vec![
         first_line(r"^2[0-9][0-9][ \r]"),
         send_step(&format!("{verb} {domain}\r\n")),
@@ -561,7 +552,7 @@ fn smtp_steps(verb: &str, domain: &str) -> Vec<String> {
 
 /// An anonymous bind, and its successful result (RFC 4511 section 4.2). A length is one byte, or a
 /// count and further bytes.
-fn ldap_steps() -> Vec<String> {
+fn ldap_steps() -> Vec<Value> {
     const LENGTH: &str = r"([\x00-\x7f]|\x81.|\x82..|\x83...|\x84....)";
     vec![
         step("send_hex", "30 0c 02 01 01 60 07 02 01 03 04 00 80 00"),

@@ -150,12 +150,12 @@ pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
     (
         Sets(|words, options| {
-            words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, only(words))
+            words == ["0"] || options.set_number(key::SERVICE_MAX_CONNECTIONS, only(words))
         }),
         "maxconn",
     ),
     (
-        Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))),
+        Sets(|words, options| options.set_number(key::PROXY_BACKLOG, only(words))),
         "backlog",
     ),
     (
@@ -211,7 +211,7 @@ pub(super) const BACK: &[Row] = &[
     // sessions.
     (
         Approximates(
-            |_, options| options.set_text(key::SERVICE_BALANCE, "source"),
+            |_, options| options.set(key::SERVICE_BALANCE, "source"),
             "chinthe has no stick tables. With `balance = \"source\"`, a client keeps its server until one fails or returns",
         ),
         "stick/on/src stick/match/src stick/store-request/src stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
@@ -221,8 +221,8 @@ pub(super) const BACK: &[Row] = &[
         Approximates(
             |words, options| {
                 matches!(words, [] | ["table", _])
-                    && options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")
-                    && options.set_text(key::SERVICE_WHEN_BACKEND_DOWN, "close")
+                    && options.set(key::SERVICE_WHEN_BACKEND_RETURNS, "close")
+                    && options.set(key::SERVICE_WHEN_BACKEND_DOWN, "close")
             },
             "all clients get the first server that is up, and the others are `backup`. Unlike haproxy, chinthe fails back when a server returns; `when_backend_returns = \"close\"` then closes the connections to its replacement, so that there is one writer",
         ),
@@ -364,7 +364,7 @@ pub(super) const ANY: &[Row] = &[
     ),
     (
         Logs(
-            |words, options| words.is_empty() && options.set_text(key::SERVICE_LOG, "tcplog"),
+            |words, options| words.is_empty() && options.set(key::SERVICE_LOG, "tcplog"),
             "`log = \"tcplog\"` in a service writes the same lines",
         ),
         "option/tcplog",
@@ -372,7 +372,7 @@ pub(super) const ANY: &[Row] = &[
     // In TCP mode, haproxy reads it as `option tcplog`.
     (
         Logs(
-            |_, options| options.set_text(key::SERVICE_LOG, "tcplog"),
+            |_, options| options.set(key::SERVICE_LOG, "tcplog"),
             HAPROXYS_LOGS,
         ),
         "option/httplog",
@@ -424,11 +424,11 @@ pub(super) const ANY: &[Row] = &[
 /// Lines of `global`.
 pub(super) const GLOBAL: &[Row] = &[
     (
-        Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, only(words))),
+        Sets(|words, options| options.set_number(key::PROXY_MAX_CONNECTIONS, only(words))),
         "maxconn",
     ),
     (
-        Sets(|words, options| options.set(key::PROXY_WORKERS, only(words))),
+        Sets(|words, options| options.set_number(key::PROXY_WORKERS, only(words))),
         "nbthread",
     ),
     (Logs(set_log_server, DAEMONS_LOG), "log"),
@@ -466,15 +466,15 @@ pub(super) const GLOBAL: &[Row] = &[
 pub(super) const BIND: &[Row] = &[
     (Structure, "v4v6 v6only accept-proxy"),
     (
-        Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, only(words))),
+        Sets(|words, options| options.set_number(key::SERVICE_MAX_CONNECTIONS, only(words))),
         "maxconn",
     ),
     (
-        Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))),
+        Sets(|words, options| options.set_number(key::PROXY_BACKLOG, only(words))),
         "backlog",
     ),
     (
-        Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, only(words))),
+        Sets(|words, options| options.set(key::PROXY_CONGESTION_CONTROL, only(words))),
         "cc",
     ),
     (Reported(Decide, TERMINATION), "ssl"),
@@ -519,7 +519,7 @@ pub(super) const SERVER: &[Row] = &[
     (Structure, "disabled healthcheck"),
     (Sets(set_server_limit), "maxconn"),
     (
-        Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))),
+        Sets(|words, options| options.set_number(key::SERVICE_BACKEND_WEIGHT, only(words))),
         "weight",
     ),
     (
@@ -540,13 +540,13 @@ pub(super) const SERVER: &[Row] = &[
     ),
     (
         Sets(|words, options| {
-            words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")
+            words.is_empty() && options.set(key::SERVICE_BACKEND_SEND_PROXY, "v1")
         }),
         "send-proxy",
     ),
     (
         Sets(|words, options| {
-            words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")
+            words.is_empty() && options.set(key::SERVICE_BACKEND_SEND_PROXY, "v2")
         }),
         "send-proxy-v2",
     ),
@@ -558,7 +558,7 @@ pub(super) const SERVER: &[Row] = &[
     ),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
     (
-        Sets(|_, options| options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")),
+        Sets(|_, options| options.set(key::SERVICE_WHEN_BACKEND_RETURNS, "close")),
         "on-marked-up/shutdown-backup-sessions",
     ),
     (
@@ -620,11 +620,11 @@ pub(super) const SERVER_CHECK: &[Row] = &[
         "inter",
     ),
     (
-        Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, only(words))),
+        Sets(|words, options| options.set_number(key::SERVICE_CHECK_FALL, only(words))),
         "fall",
     ),
     (
-        Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, only(words))),
+        Sets(|words, options| options.set_number(key::SERVICE_CHECK_RISE, only(words))),
         "rise",
     ),
     (
@@ -678,7 +678,7 @@ pub(super) const SERVER_WITH_VALUE: &str = "addr agent-addr agent-inter agent-po
      track usesrc verify verifyhost weight ws proxy-v2-options healthcheck";
 
 fn set_balance(words: &[&str], options: &mut Options) -> bool {
-    if options.get(key::SERVICE_BALANCE) == Some("\"source\"") {
+    if options.is(key::SERVICE_BALANCE, "source") {
         // `stick on src` decides before the algorithm.
         return true;
     }
@@ -688,12 +688,12 @@ fn set_balance(words: &[&str], options: &mut Options) -> bool {
         ["random(2)"] => "random",
         words => only(words),
     };
-    options.set_text(key::SERVICE_BALANCE, algorithm)
+    options.set(key::SERVICE_BALANCE, algorithm)
 }
 
 /// 0 means no limit.
 fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
-    words == ["0"] || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, only(words))
+    words == ["0"] || options.set_number(key::SERVICE_BACKEND_MAX_CONNECTIONS, only(words))
 }
 
 fn set_duration(
@@ -701,9 +701,9 @@ fn set_duration(
     words: &[&str],
     options: &mut Options,
 ) -> bool {
-    parse_duration(only(words)).is_some_and(|duration| options.set_duration(option, duration))
+    parse_duration(only(words)).is_some_and(|duration| options.set(option, duration))
 }
 
 fn set_when_down(_: &[&str], options: &mut Options) -> bool {
-    options.set_text(key::SERVICE_WHEN_BACKEND_DOWN, "close")
+    options.set(key::SERVICE_WHEN_BACKEND_DOWN, "close")
 }

@@ -55,13 +55,13 @@ pub(super) fn set_log_server(words: &[&str], options: &mut Options) -> bool {
         return false;
     };
     let address = target.address.replacen("localhost", "127.0.0.1", 1);
-    let is_set = options.set_text(key::LOG_SYSLOG, &format!("udp://{address}"));
+    let is_set = options.set(key::LOG_SYSLOG, &format!("udp://{address}"));
     if is_set {
-        options.set_text(key::LOG_FACILITY, "local0");
+        options.set(key::LOG_FACILITY, "local0");
         target
             .rest
             .first()
-            .map(|facility| options.set_text(key::LOG_FACILITY, facility));
+            .map(|facility| options.set(key::LOG_FACILITY, *facility));
     }
     is_set
 }

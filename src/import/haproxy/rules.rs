@@ -8,7 +8,7 @@ use chinthe_config::Pattern;
 use super::super::line::Line;
 use super::super::patterns::{from_pcre, literal};
 use super::super::report::contains;
-use super::super::toml_text::{quoted, step, step_with};
+use super::super::value::{Cell, Value, cell, step, step_with};
 use super::super::words::bytes;
 use super::formats::Formats;
 use super::request::Request;
@@ -99,7 +99,7 @@ pub(super) enum Rule {
     /// The accepted status codes of HTTP.
     Status(Vec<u16>),
     /// An entry of `steps`.
-    Step(String),
+    Step(Value),
 }
 
 /// The options of a connection.
@@ -244,11 +244,11 @@ fn read_expect(
         "binary" => ("expect_hex", pattern.clone(), Some(pattern.len() / 2)),
         _ => return Err(OTHER_CHECK),
     };
-    cells.extend(is_negated.then(|| "negate = true".to_owned()));
+    cells.extend(is_negated.then(|| cell("negate", true)));
     cells.extend(
         least
             .zip(length)
-            .map(|(least, length)| format!("min_bytes = {}", least.max(length).max(1))),
+            .map(|(least, length)| cell("min_bytes", least.max(length).max(1))),
     );
     // An answer without a body fails every rule about the body.
     let accepts_empty =
@@ -256,7 +256,7 @@ fn read_expect(
     let any_body = (key == "expect_body" && accepts_empty).then(|| step(key, "(?s-u)."));
     Ok(any_body
         .into_iter()
-        .chain([step_with(key, &value, &cells)])
+        .chain([step_with(key, &value, cells)])
         .map(Rule::Step)
         .collect())
 }
@@ -267,7 +267,7 @@ fn read_header(
     words: &mut Words<'_>,
     is_list: bool,
     formats: &Formats<'_>,
-    cells: &mut Vec<String>,
+    cells: &mut Vec<Cell>,
 ) -> Result<String, &'static str> {
     // Returns the expression, and whether it has to be at the start and at the end.
     let read = |words: &mut Words<'_>, keyword: &str| {
@@ -311,8 +311,8 @@ fn read_header(
             if ends { "$" } else { "" },
         ]
         .concat();
-        cells.push(format!("value = {}", quoted(&value)));
-        cells.extend(is_list.then(|| "list = true".to_owned()));
+        cells.push(cell("value", &value));
+        cells.extend(is_list.then(|| cell("list", true)));
     }
     Ok([
         if starts { "" } else { ".*" },
@@ -357,7 +357,7 @@ pub(super) fn codes_text(codes: &[u16]) -> String {
 
 /// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary,
 /// or if it is blank. An option can't be a blank text.
-pub(super) fn send_step(text: &str) -> String {
+pub(super) fn send_step(text: &str) -> Value {
     let bytes = bytes(text);
     if bytes == text.as_bytes() && !text.trim().is_empty() {
         return step("send", text);

@@ -201,7 +201,7 @@ pub(super) fn read(
     } else {
         format!("{host}:{port}")
     };
-    options.set_text(key::SERVICE_BACKEND_ADDRESS, &address);
+    options.set(key::SERVICE_BACKEND_ADDRESS, &address);
     let is_checked = parameters.is_checked();
     let is_encrypted = check.is_encrypted(&parameters);
     let context = Context {

@@ -383,7 +383,7 @@ fn service(
         );
     }
     if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
-        service.options.set_text(key::SERVICE_LOG, "connections");
+        service.options.set(key::SERVICE_LOG, "connections");
         report.for_operator(
             0,
             "the log server gets connections in chinthe's format; adapt what parses them",
@@ -440,7 +440,7 @@ fn service(
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
-    let is_first = service.options.get(key::SERVICE_BALANCE) == Some("\"first\"");
+    let is_first = service.options.is(key::SERVICE_BALANCE, "first");
     if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
         let reason =
             "`balance first` follows the order in the file; sort the backends by their `id`";
@@ -518,7 +518,7 @@ fn service(
             has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));
         if is_limited && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
-            service.options.set_duration(
+            service.options.set(
                 key::SERVICE_TIMEOUT_QUEUE,
                 check_timeouts[0].unwrap_or(CONNECT_TIMEOUT),
             );

@@ -10,7 +10,7 @@ use super::super::patterns::from_pcre;
 use super::super::report::Severity::{Decide, ToDo};
 use super::super::report::{Report, contains};
 use super::super::services::Service;
-use super::super::toml_text::{list, step, step_with};
+use super::super::value::{cell, list, step, step_with};
 use super::{parse_seconds, script, virtual_server};
 use chinthe_config::options::{self as key, Setting};
 
@@ -148,10 +148,10 @@ impl<'s> Checker<'s> {
             }
             _ => "tcp",
         };
-        self.options.set_text(key::SERVICE_CHECK_TYPE, kind);
+        self.options.set(key::SERVICE_CHECK_TYPE, kind);
         if address.ip() != server.ip() {
             self.options
-                .set_text(key::SERVICE_CHECK_ADDRESS, &address.ip().to_string());
+                .set(key::SERVICE_CHECK_ADDRESS, &address.ip().to_string());
         }
         if address.port() != server.port()
             && !self.options.set(key::SERVICE_CHECK_PORT, address.port())
@@ -217,14 +217,11 @@ impl<'s> Checker<'s> {
     ) -> Outcome<'s> {
         match self.find(keyword).filter(|line| line.argument() != "0") {
             Some(line) => parse_seconds(line.argument())
-                .filter(|time| self.options.set_duration(option, *time))
+                .filter(|time| self.options.set(option, *time))
                 .map(drop)
                 .ok_or(line),
             None => {
-                default.map(|seconds| {
-                    self.options
-                        .set_duration(option, Duration::from_secs(seconds))
-                });
+                default.map(|seconds| self.options.set(option, Duration::from_secs(seconds)));
                 Ok(())
             }
         }
@@ -260,13 +257,13 @@ impl<'s> Checker<'s> {
             let codes = find(url, "status_code").map(|line| line.after(1).collect::<Vec<_>>());
             let codes = codes.map_or("200-299".to_owned(), |codes| codes.join(","));
             if names.is_empty() {
-                self.options.set_text(key::SERVICE_CHECK_REQUEST, &request);
+                self.options.set(key::SERVICE_CHECK_REQUEST, &request);
                 self.options
-                    .set_text(key::SERVICE_CHECK_STATUS, &codes)
+                    .set(key::SERVICE_CHECK_STATUS, &codes)
                     .then_some(())
                     .ok_or(url)?;
             } else {
-                let connect = format!("{{ connect = {}, tls = {is_encrypted} }}", address.port());
+                let connect = step_with("connect", address.port(), [cell("tls", is_encrypted)]);
                 steps.extend([
                     connect,
                     step("send", &request),
@@ -274,8 +271,7 @@ impl<'s> Checker<'s> {
                 ]);
             }
             if let Some(line) = find(url, "regex") {
-                let negate =
-                    Vec::from_iter(find(url, "regex_no_match").map(|_| "negate = true".to_owned()));
+                let negate = find(url, "regex_no_match").map(|_| cell("negate", true));
                 // keepalived searches the header, too, if it arrives together with the body.
                 let key = if line.argument().starts_with('^') {
                     "expect_body"
@@ -285,7 +281,7 @@ impl<'s> Checker<'s> {
                 steps.push(step_with(
                     key,
                     &from_pcre(line.argument()).ok_or(line)?,
-                    &negate,
+                    negate,
                 ));
                 self.options
                     .set(key::SERVICE_CHECK_MAX_BYTES, SEARCHED_BYTES);
@@ -294,11 +290,11 @@ impl<'s> Checker<'s> {
         }
         names.dedup();
         let [name] = names[..] else { return Err(block) };
-        name.map(|name| self.options.set_text(key::SERVICE_CHECK_SERVER_NAME, name));
+        name.map(|name| self.options.set(key::SERVICE_CHECK_SERVER_NAME, name));
         if is_encrypted {
             self.options.set(key::SERVICE_CHECK_TLS, true);
         }
-        self.options.set_steps(&steps).then_some(()).ok_or(block)
+        self.options.set_steps(steps).then_some(()).ok_or(block)
     }
 
     /// keepalived accepts only replies of one line, with exactly these codes.
@@ -308,7 +304,7 @@ impl<'s> Checker<'s> {
             .map_or("smtpchecker.keepalived.org", Line::argument);
         let reply = |code: &str| step("expect", &format!(r"(?-u)^{code}( .*)?\n"));
         let hello = step("send", &format!("HELO {name}\r\n"));
-        let steps = [
+        let steps = vec![
             reply("220"),
             hello,
             reply("250"),
@@ -316,7 +312,7 @@ impl<'s> Checker<'s> {
             step("expect", r"\n"),
         ];
         self.options
-            .set_steps(&steps)
+            .set_steps(steps)
             .then_some(())
             .ok_or(self.blocks[0])
     }
@@ -329,12 +325,12 @@ impl<'s> Checker<'s> {
             Some(line) if line.words.len() > 1 => return Err(line),
             line => line.map(|_| step("expect", "^")),
         };
-        let steps: Vec<String> = hex
+        let steps = hex
             .map(|hex| step("send_hex", &hex))
             .into_iter()
             .chain(expect)
             .collect();
-        self.options.set_steps(&steps).then_some(()).ok_or(block)
+        self.options.set_steps(steps).then_some(()).ok_or(block)
     }
 }
 

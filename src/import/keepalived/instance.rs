@@ -9,6 +9,7 @@ use chinthe_config::{accepts, is_interface};
 use super::super::line::{Line, Unconverted};
 use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note, Repaired};
+use super::super::value::Value;
 use super::super::words::valid_name;
 use super::script;
 use super::{Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
@@ -370,7 +371,7 @@ fn add_address(
         );
         return None;
     }
-    if !accepts(key::VIP_ADDRESS.setting, &format!("{address:?}")) {
+    if !accepts(key::VIP_ADDRESS.setting, &Value::from(address).to_string()) {
         report.left_out(line, format!("`{address}`: not a valid address of a VIP"));
         return None;
     }

@@ -19,6 +19,7 @@ use super::line::{Line, Unconverted};
 use super::report::Report;
 use super::report::Severity::{LeftOut, Note};
 use super::services::Service;
+use super::value::Value;
 use super::words::Word;
 
 pub(super) use instance::without_prefix;
@@ -72,8 +73,8 @@ pub(super) struct Instance {
     pub(super) advertised_on: String,
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
-    /// The entries of `routes`, as TOML.
-    pub(super) routes: Vec<String>,
+    /// The entries of `routes`.
+    pub(super) routes: Vec<Value>,
     pub(super) tracked_scripts: Vec<TrackedScript>,
     pub(super) group: Option<String>,
     /// The commands of `notify`, `notify_master` and so on, by their keyword.

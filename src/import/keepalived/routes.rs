@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::super::line::Line;
 use super::super::report::Report;
+use super::super::value::{Value, cell};
 use super::Instance;
 use super::instance::{parse_host, without_prefix};
 use chinthe_config::{IpNet, MAX_ROUTES};
@@ -145,15 +146,10 @@ fn add(route: &Route<'_>, vips: &mut [Instance]) -> Result<Option<(IpAddr, bool)
         }
         .to_owned()
     });
-    let via = route
-        .via
-        .map(|via| format!(", via = \"{via}\""))
-        .unwrap_or_default();
-    let metric = route
-        .metric
-        .map(|metric| format!(", metric = {metric}"))
-        .unwrap_or_default();
-    let row = format!("{{ to = \"{to}\"{via}{metric} }}");
+    let mut cells = vec![cell("to", &to)];
+    cells.extend(route.via.map(|via| cell("via", &via.to_string())));
+    cells.extend(route.metric.map(|metric| cell("metric", metric)));
+    let row = Value::Table(cells);
     if vip.routes.len() >= MAX_ROUTES {
         return Err(format!("chinthe has at most {MAX_ROUTES} routes"));
     }

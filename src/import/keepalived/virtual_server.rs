@@ -95,7 +95,7 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
             "lb_algo" | "lvs_sched" => {
                 if !service
                     .options
-                    .set_text(key::SERVICE_BALANCE, algorithm(argument))
+                    .set(key::SERVICE_BALANCE, algorithm(argument))
                 {
                     service.remark(
                         line,
@@ -110,7 +110,7 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
             "protocol" if argument == "UDP" => {
                 service.name = valid_name(&format!("{}-udp", service.name));
                 service.set_timeouts(CONNECT_TIMEOUT, Some(UDP_TIMEOUT), Some(UDP_TIMEOUT));
-                service.options.set_text(key::SERVICE_PROTOCOL, "udp");
+                service.options.set(key::SERVICE_PROTOCOL, "udp");
             }
             "persistence_timeout" => {}
             "protocol" => service.remark(
@@ -132,7 +132,7 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
         }
     }
     if setting(block, "persistence_timeout").is_some_and(|seconds| seconds != "0") {
-        service.options.set_text(key::SERVICE_BALANCE, "source");
+        service.options.set(key::SERVICE_BALANCE, "source");
     }
     service.share_checks();
     if service.backends.is_empty() && service.is_enabled() {
@@ -173,15 +173,15 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
         return;
     };
     let mut options = Options::default();
-    options.set_text(key::SERVICE_BACKEND_ADDRESS, &address.to_string());
+    options.set(key::SERVICE_BACKEND_ADDRESS, &address.to_string());
     let mut is_checked = false;
     for statement in block.children() {
         let argument = statement.argument();
         match statement.keyword() {
-            "weight" if options.set(key::SERVICE_BACKEND_WEIGHT, argument) => {}
+            "weight" if options.set_number(key::SERVICE_BACKEND_WEIGHT, argument) => {}
             "uthreshold"
                 if argument == "0"
-                    || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument) => {}
+                    || options.set_number(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument) => {}
             keyword if contains(INHERITED, keyword) => {}
             "PING_CHECK" => {
                 service.remark(
@@ -192,7 +192,7 @@ fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut 
                     report,
                 );
                 if !is_checked {
-                    options.set_text(
+                    options.set(
                         key::SERVICE_CHECK_TYPE,
                         if service.is_udp() { "udp" } else { "tcp" },
                     );
