@@ -8,9 +8,9 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideEntry, OverrideList,
-    OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts,
-    Sources, bind_socket, parse_backend, serve,
+    Daemon, EventLog, HostNames, Listeners, OverrideEntry, OverrideList, OverrideRefused,
+    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
+    parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
@@ -175,10 +175,6 @@ impl Daemon for TestDaemon {
         _: chinthe_report::admin::AdoptRequest,
         _: String,
     ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
-        oneshot::channel().1
-    }
-
-    fn forecast(&self, _vip: String, _changes: String) -> oneshot::Receiver<ForecastResult> {
         oneshot::channel().1
     }
 

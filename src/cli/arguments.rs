@@ -112,15 +112,10 @@ Examples:
     Connections(ConnectionsArguments),
     /// Show for each node why it holds a VIP or doesn't
     #[command(after_help = "\
-With `--if`, the nodes' own rules show which node would hold the VIP after a change:
-  NODE down, NODE up, NODE drained
-  SERVICE fails, CHECK fails, or `works` instead of `fails`; `on NODE` limits it to one node
-Several changes are joined with `and`.
+The holder comes first, then the candidates in the order in which they would take over.
 
-Examples:
-  chinthe explain vi_1
-  chinthe explain vi_1 --if \"ha1 down\"
-  chinthe explain vi_1 --if \"myweb fails on ha1 and chk_disk fails on ha2\"")]
+Example:
+  chinthe explain vi_1")]
     Explain(ExplainArguments),
     /// Show the latest events of a node
     #[command(after_help = "\
@@ -381,9 +376,6 @@ pub(super) struct ExplainArguments {
     /// Name of the VIP
     #[arg(value_name = "VIP")]
     pub(super) vip: String,
-    /// Show which node would hold the VIP after these changes
-    #[arg(long = "if", value_name = "CHANGES")]
-    pub(super) changes: Option<String>,
     #[command(flatten)]
     pub(super) target: TargetArguments,
 }

@@ -1,12 +1,12 @@
-//! `chinthe explain VIP`: why each node holds the VIP or doesn't, now or after a change.
+//! `chinthe explain VIP`: why each node holds the VIP or doesn't.
 
 use super::admin_target;
 use super::arguments::ExplainArguments;
 use super::output::print_report;
 use super::terminal::Screen;
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_report::admin::{ClientError, fetch_forecast, fetch_status};
-use chinthe_report::status::{Vip, explanation};
+use chinthe_report::admin::fetch_status;
+use chinthe_report::status::explanation;
 
 pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
@@ -25,31 +25,10 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
         };
         return Err(Failure::new(format!("there is no VIP `{name}`"), hint).into());
     };
-    let Some(changes) = &arguments.changes else {
-        let summary = summary(vip, "holds", "now");
-        return print_report(&format!(
-            "{summary}\n\n{}",
-            explanation::render(vip, &status.members, width)
-        ));
-    };
-    let vip = fetch_forecast(&target, name, changes).map_err(|error| match error {
-        ClientError::Refused { status, detail, .. } if status.as_u16() == 400 => {
-            let hint = "for example `ha1 down`, or `myweb fails on ha1 and ha2 drained`";
-            ErrorReport::from(Failure::new(format!("`--if`: {detail}"), hint))
-        }
-        other => other.into(),
-    })?;
-    let summary = summary(&vip, "would hold", &format!("if {changes}"));
-    print_report(&format!(
-        "{summary}\n\n{}",
-        explanation::render(&vip, &[], width)
-    ))
-}
-
-fn summary(vip: &Vip, verb: &str, when: &str) -> String {
     let holder = vip
         .holder
         .as_ref()
         .map_or("no node".to_owned(), |holder| format!("`{holder}`"));
-    format!("{holder} {verb} `{}` {when}", vip.name)
+    let table = explanation::render(vip, &status.members, width);
+    print_report(&format!("{holder} holds `{name}` now\n\n{table}"))
 }

@@ -35,7 +35,7 @@
 //! | the guard process | `guard` (a state machine of its own: addresses, fence and draining) |
 //! | other nodes | `members`, `message`, `advertise`, `receive` |
 //! | backends and checks | `services` |
-//! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon), `rehearsal` (a dry run of an election) |
+//! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon) |
 
 mod advertise;
 mod agenda;
@@ -43,6 +43,7 @@ mod connections;
 mod election;
 mod event;
 pub mod guard;
+mod ideal_guard;
 mod ids;
 mod members;
 mod message;
@@ -54,7 +55,6 @@ mod policy;
 mod readiness;
 mod reason;
 mod receive;
-mod rehearsal;
 pub mod round;
 mod saved;
 mod services;
@@ -72,8 +72,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::connections::Transfers;
+pub use self::election::Rank;
 pub use self::election::quorum::Quorum;
 pub use self::event::{Claimant, Input, LinkState, Output};
+pub use self::ideal_guard::ideal_answer;
 pub use self::ids::{BackendId, CheckId, MemberId, PortId, ServiceId, VipId};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::message::{
@@ -86,7 +88,6 @@ pub use self::overrides::{
 };
 pub use self::policy::{Candidacy, Contribution, Damping};
 pub use self::reason::Reason;
-pub use self::rehearsal::{Rehearsal, ideal_answer};
 pub use self::saved::SavedState;
 pub use self::services::{
     Advice, Backend, CheckResult, Endpoint, Health, ResolvedAddress, Service, VerdictChange,

@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::rank::{Rank, holder};
+pub use self::rank::Rank;
+pub(crate) use self::rank::holder;
 pub(crate) use self::resignations::Outbox;
 pub(crate) use self::situation::{Own, Situation};
 

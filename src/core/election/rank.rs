@@ -4,12 +4,13 @@ use std::net::IpAddr;
 
 use crate::ids::VipId;
 use crate::members::{Advertising, Members};
+use crate::message::VipAdvertisement;
 use crate::time::Time;
 
 /// What decides between two nodes, in this order. Each node advertises its own rank, so all nodes
 /// have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rank {
+pub struct Rank {
     pub(crate) is_pinned: bool,
     /// No node is known to serve clients better.
     pub(crate) is_fit: bool,
@@ -21,12 +22,17 @@ pub(crate) struct Rank {
 
 impl Rank {
     pub(crate) fn of((_, member, vip): &Advertising<'_>) -> Self {
+        Self::advertised(vip, member.address())
+    }
+
+    /// The rank that the node with this address advertises for a VIP.
+    pub fn advertised(vip: &VipAdvertisement, address: IpAddr) -> Self {
         Self {
             is_pinned: vip.pinned,
             is_fit: vip.path_failure.is_none() && !vip.is_worse,
             effective_priority: vip.effective_priority,
             position: vip.position,
-            address: member.address(),
+            address,
         }
     }
 }

@@ -4,22 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
-use crate::report::forecast::ForecastInput;
 use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
 use crate::upgrade::{Reason, Requester};
-use chinthe_config::Config;
 use chinthe_core::Core;
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideList, OverrideRequest,
-    OverrideResult, ReloadResult, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
+    RequestCounts,
 };
 use chinthe_report::status::{Connection, ConnectionList, DaemonCounters, Status};
 use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
@@ -35,8 +33,6 @@ pub(crate) struct AdminDaemon {
     pub(crate) observer: Arc<Observer>,
     pub(crate) driver: InboxSender,
     pub(crate) reload_requests: ReloadRequests,
-    /// A forecast needs much computing time, so there is only one at a time.
-    pub(crate) forecasts: Arc<Semaphore>,
     pub(crate) launcher: Arc<Launcher>,
     pub(crate) pause: watch::Receiver<bool>,
     pub(crate) tracing: Option<Tracing>,
@@ -169,31 +165,6 @@ impl Daemon for AdminDaemon {
 
     fn pause(&self) -> watch::Receiver<bool> {
         self.pause.clone()
-    }
-
-    fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
-        let (answer, result) = oneshot::channel();
-        let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else {
-            return result;
-        };
-        let refreshed = self.driver.ask(Notification::Refresh);
-        let observer = Arc::clone(&self.observer);
-        tokio::spawn(async move {
-            if let Some(snapshot) = refreshed.await.ok().and_then(|()| observer.snapshot()) {
-                tokio::task::spawn_blocking(move || {
-                    let situation = ForecastInput {
-                        core: snapshot.core.clone(),
-                        config: Config::clone(&snapshot.node.config),
-                        identity: snapshot.node.identity.clone(),
-                        check_results: snapshot.cluster.others.check_results.clone(),
-                        now: snapshot.now,
-                    };
-                    let _ = answer.send(situation.forecast(&vip, &changes));
-                    drop(permit);
-                });
-            }
-        });
-        result
     }
 
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult> {

@@ -3,6 +3,8 @@
 //! This module puts into words what the nodes advertise. `core/policy` has the decisions and their
 //! reasons.
 
+use std::cmp::Reverse;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,7 +12,7 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Reason, Time,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Rank, Reason, Time,
     Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
@@ -21,6 +23,7 @@ struct CandidateView<'a> {
     id: MemberId,
     name: &'a str,
     state: MemberState,
+    address: IpAddr,
     silent_for: Duration,
     advertised: VipAdvertisement,
     /// This node has the other one's priorities and checks.
@@ -51,21 +54,26 @@ pub(super) struct Explainer<'a> {
 impl Explainer<'_> {
     /// Every node that is configured for a VIP, by descending priority.
     pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
-        let views = self.views(vip);
         let holder = self.core.holder(vip_id(vip.elected_as()), self.now);
+        let mut views = self.views(vip);
+        views.sort_by_key(|view| {
+            let rank = Rank::advertised(&view.advertised, view.address);
+            Reverse((Some(view.id) == holder, view.is_eligible(), rank))
+        });
         let holder = holder.and_then(|id| views.iter().find(|view| view.id == id));
         let best = views
             .iter()
             .filter(|view| view.is_eligible())
-            .max_by_key(|view| view.priority());
+            .min_by_key(|view| Reverse(view.priority()));
         let best = best.map_or("", |view| view.name);
         let mut candidates: Vec<status::Candidate> = views
             .iter()
-            .map(|view| status::Candidate {
+            .enumerate()
+            .map(|(place, view)| status::Candidate {
                 node: view.name.to_owned(),
                 effective_priority: view.priority(),
                 eligible: view.is_eligible(),
-                explanation: Some(self.explain(vip, view, holder, best)),
+                explanation: Some(self.explain(vip, view, place, holder, best)),
             })
             .collect();
         candidates
@@ -81,6 +89,7 @@ impl Explainer<'_> {
                 id: member_id(&self.identity.name),
                 name: &self.identity.name,
                 state: MemberState::Alive,
+                address: self.identity.address,
                 silent_for: Duration::ZERO,
                 advertised,
                 is_comparable: true,
@@ -90,6 +99,7 @@ impl Explainer<'_> {
                 id,
                 name: member.name(),
                 state: member.state(self.now),
+                address: member.address(),
                 silent_for: self.now.since(member.last_seen_at()),
                 advertised: *member.advertised(vip.id)?,
                 // A witness doesn't have the priorities and checks of the others.
@@ -156,6 +166,7 @@ impl Explainer<'_> {
         &self,
         vip: &config::Vip,
         view: &CandidateView<'_>,
+        place: usize,
         holder: Option<&CandidateView<'_>>,
         best: &str,
     ) -> Explanation {
@@ -204,6 +215,7 @@ impl Explainer<'_> {
             })
         });
         Explanation {
+            place,
             base_priority,
             contributions: contributions.collect(),
             reason,

@@ -3,7 +3,6 @@
 pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;
-pub(crate) mod forecast;
 pub(crate) mod incidents;
 pub(crate) mod observer;
 mod problem_watch;

@@ -141,7 +141,7 @@ pub(crate) fn validate(
 }
 
 /// A witness votes on the VIPs. It has no services and no checks.
-pub(crate) fn reduce_to_witness(config: &mut Config) {
+fn reduce_to_witness(config: &mut Config) {
     config.services.clear();
     config.disabled_services.clear();
     config.checks.clear();

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use self::prepare::{Prepared, prepare, privileges_error};
 use crate::background::admin_daemon::AdminDaemon;
@@ -314,7 +314,6 @@ fn assemble(
         observer: Arc::clone(&observer),
         driver: inbox_sender.clone(),
         reload_requests: reload_requests.0.clone(),
-        forecasts: Arc::new(Semaphore::new(1)),
         tracing,
         dropped: log.dropped.clone(),
     };

@@ -24,7 +24,7 @@ use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
-use crate::status::{ConnectionList, Status, Vip};
+use crate::status::{ConnectionList, Status};
 use chinthe_config::{ErrorReport, Failure};
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
@@ -175,16 +175,6 @@ pub fn fetch_connections(
     let json = request(REQUEST_TIMEOUT, target, get, String::new())?;
     let list = parse(target, &json)?;
     Ok((json, list))
-}
-
-/// Asks which node would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
-pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
-    let path = format!(
-        "/api/v1/forecast?vip={}&if={}",
-        encode(vip),
-        encode(changes)
-    );
-    parse(target, &get(target, &path)?)
 }
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.

@@ -9,7 +9,7 @@ use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
-use crate::status::{ConnectionList, Status, Vip};
+use crate::status::{ConnectionList, Status};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
@@ -55,9 +55,6 @@ pub trait Daemon {
     fn pause(&self) -> watch::Receiver<bool> {
         watch::channel(false).1
     }
-    /// Which node would hold a VIP after changes such as `ha1 down`. The result is dropped if
-    /// another forecast is running.
-    fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
     /// Takes a VIP from keepalived, or gives it back.
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult>;
     /// How many events were lost since the start because they came too fast.
@@ -78,9 +75,6 @@ pub struct Sources {
 
 /// The overrides of the target after the change.
 pub type OverrideResult = Result<OverrideList, OverrideRefused>;
-
-/// The VIP after the changes, or why the request is invalid.
-pub type ForecastResult = Result<Vip, String>;
 
 /// The result of a reload. After an error, the node keeps its old configuration.
 pub type ReloadResult = Result<Reloaded, ErrorReport>;

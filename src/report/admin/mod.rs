@@ -28,12 +28,12 @@ mod tls;
 pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    ClientError, Target, adopt, fetch_connections, fetch_events, fetch_forecast, fetch_status,
-    follow_events, reload, set_override, upgrade,
+    ClientError, Target, adopt, fetch_connections, fetch_events, fetch_status, follow_events,
+    reload, set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult,
-    ReloadResult, Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, Reloaded,
+    RequestCounts, Sources,
 };
 pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;

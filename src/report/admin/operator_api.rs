@@ -20,7 +20,7 @@ const MAX_BODY: usize = 4 << 10;
 const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the node waits for keepalived.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// For a forecast or a list of connections. Shorter than the time for which a client waits.
+/// For a list of connections. Shorter than the time for which a client waits.
 const READ_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a
 /// connection.
@@ -99,21 +99,6 @@ pub(super) async fn reload(
         Some(Ok(reloaded)) => json(&reloaded),
         Some(Err(refused)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &refused.to_string()),
         None => unavailable("the node did not answer in time: its log shows whether it reloaded"),
-    }
-}
-
-/// Which node would hold a VIP after changes, for example `?vip=vi_1&if=ha1+down`.
-pub(super) async fn forecast(query: &str, daemon: &dyn Daemon) -> Reply {
-    let (Some(vip), Some(changes)) = (parameter(query, "vip"), parameter(query, "if")) else {
-        return problem(
-            StatusCode::BAD_REQUEST,
-            "use `/api/v1/forecast?vip=NAME&if=CHANGES`",
-        );
-    };
-    match result_within(READ_TIMEOUT, daemon.forecast(vip, changes)).await {
-        Some(Ok(vip)) => json(&vip),
-        Some(Err(invalid)) => problem(StatusCode::BAD_REQUEST, &invalid),
-        None => unavailable("the node is too busy for a forecast: try again"),
     }
 }
 

@@ -19,10 +19,9 @@ const EVENTS: &str = "/api/v1/events";
 const ADMINISTRATION: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
-const FORECAST: &str = "/api/v1/forecast";
 
 /// All paths, for the request counts.
-pub(super) const PATHS: [&str; 17] = [
+pub(super) const PATHS: [&str; 16] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -39,7 +38,6 @@ pub(super) const PATHS: [&str; 17] = [
     ADMINISTRATION,
     RELOAD,
     UPGRADE,
-    FORECAST,
 ];
 
 /// The paths for monitoring systems and load balancers. These may use any name for this node.
@@ -114,10 +112,6 @@ async fn answer_path(
         }
         (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
         (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
-        (&Method::GET | &Method::HEAD, FORECAST) => {
-            operator_api::forecast(request.uri().query().unwrap_or_default(), &*context.daemon)
-                .await
-        }
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
             // The addresses and ports of clients are personal data, and all that a stranger needs
             // to aim forged packets at a connection.

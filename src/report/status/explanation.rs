@@ -9,7 +9,9 @@ use super::{Candidate, Explanation, Member, Vip};
 /// VIP come last.
 pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     let mut table = Table::new(["NODE", "ROLE", "PRIORITY", "REASON"]);
-    for candidate in &vip.candidates {
+    let mut candidates: Vec<&Candidate> = vip.candidates.iter().collect();
+    candidates.sort_by_key(|candidate| candidate.explanation.as_ref().map(|known| known.place));
+    for candidate in candidates {
         let is_holder = vip.holder.as_ref() == Some(&candidate.node);
         let role = match (is_holder, candidate.eligible) {
             (true, _) => "holder",
@@ -80,9 +82,9 @@ mod tests {
     use crate::status::{Contribution, MemberState};
 
     #[test]
-    fn each_node_has_a_line_with_role_priority_and_reason() {
+    fn each_node_has_a_line_with_role_priority_and_reason_in_the_order_of_the_places() {
         let mut status = pair();
-        let explanation = |points, reason: &str| {
+        let explanation = |place, points, reason: &str| {
             let contributions = vec![Contribution {
                 name: "myweb".to_owned(),
                 points,
@@ -90,19 +92,23 @@ mod tests {
             Some(Explanation {
                 base_priority: 101,
                 contributions,
+                place,
                 reason: reason.to_owned(),
                 takes_over: false,
                 is_address_answered: false,
             })
         };
         let vip = &mut status.vips[0];
-        vip.candidates[0].explanation = explanation(2, "it is the best");
-        vip.candidates.push(Candidate {
-            node: "ha3".to_owned(),
-            effective_priority: 91,
-            eligible: false,
-            explanation: explanation(-10, "it is draining"),
-        });
+        vip.candidates[0].explanation = explanation(0, 2, "it is the best");
+        vip.candidates.insert(
+            0,
+            Candidate {
+                node: "ha3".to_owned(),
+                effective_priority: 91,
+                eligible: false,
+                explanation: explanation(1, -10, "it is draining"),
+            },
+        );
         status.members[1].state = MemberState::Dead;
         assert_eq!(
             render(&status.vips[0], &status.members, usize::MAX),

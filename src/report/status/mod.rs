@@ -330,6 +330,9 @@ pub struct Explanation {
     /// What the tracked services and checks add to its priority now. Those that add nothing are
     /// left out.
     pub contributions: Vec<Contribution>,
+    /// How many nodes come before it: the holder, and the candidates that would take over earlier.
+    #[serde(default)]
+    pub place: usize,
     /// Why it holds the VIP or doesn't.
     pub reason: String,
     /// The holder is about to hand the VIP to the node.

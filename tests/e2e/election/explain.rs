@@ -1,4 +1,4 @@
-//! `chinthe explain`: the reason of every node, and a forecast that comes true.
+//! `chinthe explain`: the reason of every node, and the order in which they take over.
 
 use std::error::Error;
 
@@ -6,20 +6,16 @@ use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE};
+use crate::support::scene::{self, PATIENCE, Scene};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_knows_the_reasons_of_all_nodes),
-    test_fn!(a_forecast_comes_true),
+    test_fn!(the_second_node_of_the_explanation_takes_over),
 ];
 
 /// The output of `chinthe explain vi_1`, which must succeed.
-fn explain(node: &Node, arguments: &[&str]) -> Result<String, Box<dyn Error>> {
-    Ok(node
-        .command()
-        .args(["explain", "vi_1"])
-        .args(arguments)
-        .succeed()?)
+fn explain(node: &Node) -> Result<String, Box<dyn Error>> {
+    Ok(node.command().args(["explain", "vi_1"]).succeed()?)
 }
 
 /// Waits until a line of the explanation contains all these words.
@@ -27,7 +23,7 @@ fn await_reason(lab: &Lab, node: &Node, words: &[&str]) -> Outcome {
     let has_words = |line: &str| words.iter().all(|word| line.contains(word));
     let what = format!("{words:?} on {}", node.name());
     lab.wait_for(&what, PATIENCE, || {
-        explain(node, &[]).is_ok_and(|text| text.lines().any(has_words))
+        explain(node).is_ok_and(|text| text.lines().any(has_words))
     })?;
     Ok(())
 }
@@ -72,30 +68,19 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
     )
 }
 
-fn a_forecast_comes_true(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+fn the_second_node_of_the_explanation_takes_over(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
     let ha2 = scene.node("ha2")?;
-    for node in [ha1, ha2] {
-        for (changes, holder) in [
-            ("ha2 down", "ha1"),
-            ("myweb down on ha1", "ha2"),
-            ("ha1 down", "ha2"),
-        ] {
-            let text = explain(node, &["--if", changes])?;
-            assert!(
-                text.starts_with(&format!("`{holder}` would hold `vi_1` if {changes}\n")),
-                "{text}"
-            );
-        }
-    }
-    let error = explain(ha1, &["--if", "ha7 down"])
-        .expect_err("there is no such node")
-        .to_string();
-    assert!(
-        error.contains("error: `--if`: there is no node") && error.contains("hint: "),
-        "{error}"
-    );
-    ha1.power_off()?;
-    scene.await_holder("ha2", PATIENCE).map_err(Into::into)
+    ha2.command().args(["move", "vi_1", "ha3"]).succeed()?;
+    let has_order = |text: String| {
+        let rows = text.lines().filter(|line| line.starts_with("ha"));
+        rows.map(|row| &row[..3]).eq(["ha3", "ha1", "ha2"])
+    };
+    scene
+        .lab
+        .wait_for("the holder to come first", PATIENCE, || {
+            explain(ha2).is_ok_and(has_order)
+        })?;
+    scene.node("ha3")?.power_off()?;
+    Ok(scene.await_holder("ha1", PATIENCE)?)
 }

@@ -114,10 +114,7 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     scene
         .lab
         .wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
-            let output = ha1
-                .command()
-                .args(["explain", "vi_1", "--if", "ha1 down"])
-                .succeed();
+            let output = ha1.command().args(["explain", "vi_1"]).succeed();
             output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
         })?;
     let asked = scene.arp_monitor.requests();

@@ -13,8 +13,8 @@ use std::thread;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideList, OverrideRequest,
-    OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
+    Daemon, EventLog, HostNames, Listeners, OverrideList, OverrideRequest, OverrideResult,
+    ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
 use chinthe_report::status::Status;
 use chinthe_report::telemetry::{MetricsFormat, Record};
@@ -194,10 +194,6 @@ impl Daemon for LargeCluster {
         _: chinthe_report::admin::AdoptRequest,
         _: String,
     ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
-        oneshot::channel().1
-    }
-
-    fn forecast(&self, _vip: String, _changes: String) -> oneshot::Receiver<ForecastResult> {
         oneshot::channel().1
     }
 

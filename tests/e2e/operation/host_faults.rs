@@ -149,7 +149,7 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
     let requests = [
         ("POST /api/v1/administration", ready, 1000),
         ("POST /api/v1/reload", "", 10),
-        ("GET /api/v1/forecast?vip=vi_1&if=ha1+down", "", 10),
+        ("GET /api/v1/connections", "", 10),
         ("GET /api/v1/events", "", 10),
     ];
     let abandon = |line: &str, body: &str, yields: usize| -> io::Result<()> {

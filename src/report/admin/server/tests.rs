@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::admin::{
-    Daemon, ForecastResult, HostNames, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
-    RequestCounts, Target, bind_socket, bind_tcp, fetch_status,
+    Daemon, HostNames, OverrideList, OverrideRequest, OverrideResult, ReloadResult, RequestCounts,
+    Target, bind_socket, bind_tcp, fetch_status,
 };
 use crate::status::{self, Status};
 use crate::telemetry::MetricsFormat;
@@ -109,21 +109,6 @@ impl Daemon for TestDaemon {
         _: String,
     ) -> oneshot::Receiver<crate::admin::AdoptResult> {
         oneshot::channel().1
-    }
-
-    fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
-        let (answer, result) = oneshot::channel();
-        let forecast = if changes == "ha1 down" {
-            Ok(status::Vip {
-                name: vip,
-                holder: Some("ha2".to_owned()),
-                ..status::Vip::default()
-            })
-        } else {
-            Err(format!("there is no `{changes}`"))
-        };
-        answer.send(forecast).expect("the receiver is here");
-        result
     }
 
     fn dropped_events(&self) -> u64 {
