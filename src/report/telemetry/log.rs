@@ -8,7 +8,9 @@
 //! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader
 //! never blocks the daemon.
 
-use std::io::{self, IsTerminal, Write};
+mod queue;
+
+use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,12 +20,12 @@ use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Metadata, Subscriber};
-use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_opentelemetry::OpenTelemetryLayer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt};
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+use self::queue::{Flush, Queue};
 use super::event::EVENTS;
 use super::journal::{self, Journal};
 use super::record::{Record, Text};
@@ -35,8 +37,6 @@ const FILTER_VARIABLE: &str = "CHINTHE_LOG";
 /// The variable with the format, used if the command line has none.
 const FORMAT_VARIABLE: &str = "CHINTHE_LOG_FORMAT";
 
-/// Capacity for lines: about 2 MB, more than a failover writes at `debug`.
-const QUEUE_LINES: usize = 8192;
 /// Capacity for events: those of many failovers.
 const QUEUE_EVENTS: usize = 1024;
 
@@ -70,7 +70,7 @@ pub struct Log {
     /// Counters of dropped lines and events.
     pub dropped: Dropped,
     spans: reload::Handle<SpanLayer, LogSubscriber>,
-    _writer: WorkerGuard,
+    _flush: Flush,
 }
 
 type LogSubscriber = Layered<LogLayer, Registry>;
@@ -94,14 +94,14 @@ impl Log {
 /// What was dropped since the start because its reader was too slow.
 #[derive(Debug, Clone)]
 pub struct Dropped {
-    lines: ErrorCounter,
+    lines: Queue,
     events: Arc<AtomicU64>,
 }
 
 impl Dropped {
     /// Log lines.
     pub fn lines(&self) -> u64 {
-        self.lines.dropped_lines() as u64
+        self.lines.dropped()
     }
 
     /// Events that are missing in the event stream. The log may have them.
@@ -130,9 +130,9 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
             Failure::new(format!("`{FILTER_VARIABLE}` is invalid: {error}"), hint)
         })?;
     let colour = io::stderr().is_terminal() && variable("NO_COLOR").is_none();
-    let (lines, writer) = match format {
+    let started = match format {
         Format::Journald => {
-            background_writer(Journal::open(Path::new(journal::SOCKET)).map_err(|error| {
+            Queue::start(Journal::open(Path::new(journal::SOCKET)).map_err(|error| {
                 Failure::new(
                     format!(
                         "can't connect to the journal at `{}`: {error}",
@@ -142,8 +142,12 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
                 )
             })?)
         }
-        Format::Auto | Format::Text | Format::Json => background_writer(io::stderr()),
+        Format::Auto | Format::Text | Format::Json => Queue::start(io::stderr()),
     };
+    let (lines, flush) = started.map_err(|error| {
+        let hint = "this host may have no free memory, or a limit on the number of threads";
+        Failure::new(format!("can't start the log's thread: {error}"), hint)
+    })?;
     let lines = LineWriter {
         format,
         colour,
@@ -163,7 +167,7 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
             lines,
             dropped,
             spans,
-            _writer: writer,
+            _flush: flush,
         },
         events,
     ))
@@ -204,15 +208,6 @@ fn with_crate_names(filter: &str) -> String {
     })
 }
 
-/// A writer that never blocks, and the thread that writes for it.
-fn background_writer(to: impl io::Write + Send + 'static) -> (NonBlocking, WorkerGuard) {
-    NonBlockingBuilder::default()
-        .lossy(true)
-        .buffered_lines_limit(QUEUE_LINES)
-        .thread_name("log")
-        .finish(to)
-}
-
 /// The value of an environment variable, unless it is empty.
 pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -223,13 +218,13 @@ pub(super) fn variable(name: &str) -> Option<String> {
 pub struct LineWriter {
     pub(super) format: Format,
     colour: bool,
-    lines: NonBlocking,
+    lines: Queue,
 }
 
 impl LineWriter {
     /// Never blocks. If the queue is full, the line is dropped and counted.
     pub fn write(&self, record: &Record) {
-        let _ = self.lines.clone().write_all(&self.render(record));
+        self.lines.push(self.render(record));
     }
 
     fn render(&self, record: &Record) -> Vec<u8> {
@@ -259,7 +254,7 @@ impl LogLayer {
     fn new(filter: EnvFilter, lines: LineWriter) -> (Self, Events) {
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
         let dropped = Dropped {
-            lines: lines.lines.error_counter(),
+            lines: lines.lines.clone(),
             events: Arc::default(),
         };
         (

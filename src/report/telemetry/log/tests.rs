@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
 
+use super::queue::QUEUE_LINES;
 use super::*;
 use crate::telemetry::event::{Event, VOCABULARY};
 use crate::telemetry::spans::tests::ChannelExporter;
@@ -28,7 +29,7 @@ impl io::Write for Memory {
     }
 }
 
-fn lines(format: Format, lines: NonBlocking) -> LineWriter {
+fn lines(format: Format, lines: Queue) -> LineWriter {
     LineWriter {
         format,
         colour: false,
@@ -39,7 +40,7 @@ fn lines(format: Format, lines: NonBlocking) -> LineWriter {
 /// The log and the event stream of `action`.
 fn log_of(format: Format, filter: &str, action: impl FnOnce()) -> (String, Vec<Record>) {
     let memory = Memory::default();
-    let (writer, guard) = background_writer(memory.clone());
+    let (writer, guard) = Queue::start(memory.clone()).expect("a thread starts");
     let (layer, mut events) = LogLayer::new(EnvFilter::new(filter), lines(format, writer));
     tracing::subscriber::with_default(Registry::default().with(layer), action);
     drop(guard);
@@ -68,7 +69,7 @@ fn spans_are_exported_once_a_collector_is_set_whatever_the_log_level_is() {
         .with_simple_exporter(ChannelExporter(sender))
         .build();
     let tracing = Tracing::new(provider, "myweb", "ha1");
-    let (writer, _guard) = background_writer(io::sink());
+    let (writer, _guard) = Queue::start(io::sink()).expect("a thread starts");
     let (layer, _events) = LogLayer::new(EnvFilter::new("error"), lines(Format::Text, writer));
     let (subscriber, spans) = subscriber(layer);
     let make = |name: &'static str| match name {
@@ -166,7 +167,7 @@ fn a_blocked_reader_does_not_block_the_log_and_dropped_lines_are_counted() {
     let memory = Memory::default();
     let blocked = Arc::clone(&memory.0);
     let lock = blocked.lock().expect("no panic while held");
-    let (writer, guard) = background_writer(memory);
+    let (writer, guard) = Queue::start(memory).expect("a thread starts");
     let (layer, events) = LogLayer::new(EnvFilter::new("info"), lines(Format::Text, writer));
     let dropped = layer.dropped.clone();
     tracing::subscriber::with_default(Registry::default().with(layer), || {

@@ -1,0 +1,70 @@
+//! The bounded queue between the threads that log and the one that writes.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Capacity for lines: about 2 MB, more than a failover writes at `debug`.
+pub(super) const QUEUE_LINES: usize = 8192;
+/// A blocked reader delays the end of the process by no more than this.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sending end of the queue.
+#[derive(Debug, Clone)]
+pub(super) struct Queue {
+    lines: SyncSender<Vec<u8>>,
+    counts: Arc<Counts>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// Lines in the queue, and the one that is being written.
+    waiting: AtomicU64,
+    dropped: AtomicU64,
+}
+
+/// Dropping it waits until the queue is empty, for a second at most.
+pub(super) struct Flush(Arc<Counts>);
+
+impl Queue {
+    /// Starts the thread that writes each line with one call, as the journal needs it.
+    pub(super) fn start(mut to: impl Write + Send + 'static) -> io::Result<(Self, Flush)> {
+        let (lines, received) = sync_channel::<Vec<u8>>(QUEUE_LINES);
+        let counts = Arc::new(Counts::default());
+        let of_writer = Arc::clone(&counts);
+        thread::Builder::new().name("log".into()).spawn(move || {
+            for line in received {
+                // A failure of the log can't be logged.
+                let _ = to.write_all(&line);
+                of_writer.waiting.fetch_sub(1, Ordering::Release);
+            }
+        })?;
+        let flush = Flush(Arc::clone(&counts));
+        Ok((Self { lines, counts }, flush))
+    }
+
+    /// Never blocks. If the queue is full, the line is dropped and counted.
+    pub(super) fn push(&self, line: Vec<u8>) {
+        self.counts.waiting.fetch_add(1, Ordering::Relaxed);
+        if self.lines.try_send(line).is_err() {
+            self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
+            self.counts.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn dropped(&self) -> u64 {
+        self.counts.dropped.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Flush {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        while self.0.waiting.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
