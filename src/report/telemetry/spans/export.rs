@@ -5,44 +5,35 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1;
+use hyper::header;
+use hyper_util::rt::TokioIo;
 use opentelemetry::Context;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter, SpanProcessor};
-use ureq::Agent;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// The limit for one request. `OTEL_EXPORTER_OTLP_TIMEOUT` can set a shorter one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for a collector's response, which usually has a few bytes.
-const RESPONSE_BYTES: u64 = 64 << 10;
+const RESPONSE_BYTES: usize = 64 << 10;
 
 /// An HTTP client that blocks. Only the exporter's own thread uses it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct BlockingClient {
-    agent: Agent,
     /// The last request failed. Only the first failure in a row is logged.
     is_failing: AtomicBool,
-}
-
-impl Default for BlockingClient {
-    fn default() -> Self {
-        let config = Agent::config_builder()
-            .timeout_global(Some(TIMEOUT))
-            .http_status_as_error(false)
-            .build();
-        Self {
-            agent: Agent::new_with_config(config),
-            is_failing: AtomicBool::new(false),
-        }
-    }
 }
 
 #[async_trait]
 impl HttpClient for BlockingClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let collector = request.uri().to_string();
-        let result = self.send(request);
+        let result = send(request);
         let problem = match &result {
             Ok(response) if response.status().is_success() => None,
             Ok(response) => Some(format!("the response is {}", response.status())),
@@ -64,13 +55,40 @@ impl HttpClient for BlockingClient {
     }
 }
 
-impl BlockingClient {
-    fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let request = request.map(|bytes| bytes.to_vec());
-        let (head, mut body) = self.agent.run(request)?.into_parts();
-        let body = body.with_config().limit(RESPONSE_BYTES).read_to_vec()?;
-        Ok(Response::from_parts(head, Bytes::from(body)))
-    }
+/// Each request has its own connection, because traces are rare.
+fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build()?;
+    let result = runtime.block_on(async { timeout(TIMEOUT, exchange(request)).await });
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    result?
+}
+
+async fn exchange(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    let (mut head, body) = request.into_parts();
+    let host = head.uri.host().ok_or("the endpoint has no host")?;
+    let authority = format!("{host}:{}", head.uri.port_u16().unwrap_or(80));
+    let stream = TcpStream::connect(&authority).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // The connection transfers the data. The response reports its errors.
+    tokio::spawn(connection);
+    head.headers
+        .entry(header::HOST)
+        .or_insert(authority.parse()?);
+    // Only a request to a proxy names the host in its first line (RFC 9112 section 3.2).
+    head.uri = head
+        .uri
+        .path_and_query()
+        .cloned()
+        .map(Into::into)
+        .unwrap_or_default();
+    let request = Request::from_parts(head, Full::new(body));
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES).collect().await?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 /// Counters of spans since the start. As a [`SpanProcessor`] it counts the spans that end.
