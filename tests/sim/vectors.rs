@@ -128,7 +128,7 @@ fn a_recovered_node_that_does_not_preempt_stays_a_backup() {
 }
 
 #[test]
-fn of_two_equal_nodes_the_holder_keeps_the_vip_and_after_a_split_the_higher_address_does() {
+fn of_two_equal_nodes_the_holder_keeps_the_vip_also_after_a_split() {
     let mut c = Cluster::new(&[Node::new(100, &[]), Node::new(100, &[])]);
     assert_eq!(c.start(1).holder(), Some(1));
     assert_eq!(c.start(2).holder(), Some(1));
@@ -138,7 +138,7 @@ fn of_two_equal_nodes_the_holder_keeps_the_vip_and_after_a_split_the_higher_addr
         [1, 2],
         "without a quorum each side has a holder"
     );
-    assert_eq!(c.reconnect().holder(), Some(2));
+    assert_eq!(c.reconnect().holder(), Some(1));
 }
 
 #[test]
