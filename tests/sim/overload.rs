@@ -10,6 +10,8 @@ use crate::takeover::{STEP, cluster_with, wait_about};
 use crate::world::World;
 
 const LONGEST_STALL: Duration = Duration::from_millis(900);
+/// A grant has to outlast three stalls in a row: of the holder, of the voters, and of the holder.
+const LONGEST_STALL_WITH_MAJORITY: Duration = Duration::from_millis(700);
 
 fn milliseconds(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -17,9 +19,14 @@ fn milliseconds(count: u64) -> Duration {
 
 /// Stalls of all machines for this time, in their order.
 fn stalls(world: &mut World, time: Duration) -> Vec<(Duration, Fault)> {
+    let longest = if world.common.majority {
+        LONGEST_STALL_WITH_MAJORITY
+    } else {
+        LONGEST_STALL
+    };
     let machines = 0..world.machines.len();
     let mut all: Vec<_> = machines
-        .flat_map(|machine| draw_stalls(&mut world.random, machine, true, LONGEST_STALL, time))
+        .flat_map(|machine| draw_stalls(&mut world.random, machine, true, longest, time))
         .collect();
     all.sort_by_key(|(at, _)| *at);
     all
