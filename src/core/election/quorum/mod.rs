@@ -42,6 +42,9 @@ use crate::timing::{Timing, grant_for_holder};
 const FIRST_RETRY: Duration = Duration::from_millis(2);
 const LONGEST_RETRY: Duration = Duration::from_millis(20);
 
+/// A node votes on no more addresses at once. A configuration has at most 1,000.
+const MAX_ADDRESSES: usize = 8192;
+
 /// The term in the requests for addresses that are not part of a hold yet. No resignation ends it.
 pub(crate) const NO_TERM: u32 = u32::MAX;
 
@@ -249,6 +252,14 @@ impl Quorum {
         }
         if now < self.grants_from || !self.voters().is_compatible(&request.voters) {
             return None;
+        }
+        // A member can name any address, so only the promises that still last may stay.
+        let is_full = |known: usize| known + request.addresses.len() > MAX_ADDRESSES;
+        if is_full(self.addresses.len()) {
+            self.addresses.retain(|_, votes| votes.is_in_use(now));
+            if is_full(self.addresses.len()) {
+                return None;
+            }
         }
         let valid_for = request.valid_for.min(self.grant_time);
         let until = now + valid_for;
