@@ -382,7 +382,11 @@ impl Core {
                 }
             }
             Input::Synced => node.readiness.set_synced(),
-            Input::Shutdown => node.record_stop_request(now),
+            Input::Shutdown => {
+                node.record_stop_request(now);
+                // A witness or a drained node has no transition that would announce its leaving.
+                effects.advertise_now = true;
+            }
         }
     }
 

@@ -723,3 +723,18 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
     // The advertisement and the next tick.
     assert_eq!([interval(3), interval(3)], [2 * 3, 0]);
 }
+
+#[test]
+fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    node.handle(Input::Link {
+        vip: VIP,
+        state: LinkState::Down,
+        mac: Mac([2; 6]),
+    });
+    node.run_for(Duration::from_secs(1));
+    node.outputs.clear();
+    node.handle(Input::Shutdown);
+    let is_leaving = |output: &Output| matches!(output, Output::Advertise(sent) if sent.leaving);
+    assert!(node.outputs.iter().any(is_leaving));
+}
