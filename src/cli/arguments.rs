@@ -114,7 +114,7 @@ Examples:
     #[command(after_help = "\
 The holder comes first, then the candidates in the order in which they would take over.
 
-Example:
+Examples:
   chinthe explain vi_1")]
     Explain(ExplainArguments),
     /// Show the latest events of a node
