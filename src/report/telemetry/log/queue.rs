@@ -61,6 +61,10 @@ impl Queue {
 }
 
 impl Drop for Flush {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only at the end of the process; a signal would cost time for each line"
+    )]
     fn drop(&mut self) {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         while self.0.waiting.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
