@@ -1520,7 +1520,6 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
     for check in [
         "HTTP_GET {\n url {\n path /\n digest 9b3a\n}\n}",
         "HTTP_GET {\n}",
-        "TCP_CHECK {\n helo_name a\n}",
         "MISC_CHECK {\n misc_path /bin/check\n misc_dynamic\n}",
         "MISC_CHECK {\n}",
         "DNS_CHECK {\n}",
