@@ -576,9 +576,8 @@ impl Replica {
         let waiting: Vec<KernelChange> = missing.chain(moved).take(count).collect();
         // The client may have used its port again meanwhile.
         changes.retain(|change| match change {
-            KernelChange::Expire(key) | KernelChange::Remove(key) => {
-                !self.open.get(key).is_some_and(|known| known.is_young)
-            }
+            KernelChange::Expire(key) => !self.open.contains_key(key),
+            KernelChange::Remove(key) => !self.open.get(key).is_some_and(|known| known.is_young),
             _ => true,
         });
         for change in waiting {
