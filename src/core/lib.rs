@@ -14,7 +14,7 @@
 //!   VIPs.
 //! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the
 //!   core renews it.
-//! * **Term**: the number of a hold. Unlike Raft's term, it doesn't order holders.
+//! * **Term**: the number of a hold.
 //! * **Claim**: a node's announcement that it is about to order a hold.
 //! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
 //! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
@@ -35,7 +35,7 @@
 //! | the guard process | `guard` (a state machine of its own: addresses, fence and draining) |
 //! | other nodes | `members`, `message`, `advertise`, `receive` |
 //! | backends and checks | `services` |
-//! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon), `rehearsal` (a dry run of an election) |
+//! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon) |
 
 mod advertise;
 mod agenda;
@@ -43,6 +43,7 @@ mod connections;
 mod election;
 mod event;
 pub mod guard;
+mod ideal_guard;
 mod ids;
 mod members;
 mod message;
@@ -54,7 +55,6 @@ mod policy;
 mod readiness;
 mod reason;
 mod receive;
-mod rehearsal;
 pub mod round;
 mod saved;
 mod services;
@@ -72,13 +72,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::connections::Transfers;
-pub use self::election::quorum::Quorum;
+pub use self::election::Rank;
+pub use self::election::quorum::{ChangeError, KnownLists, Quorum, Voters};
 pub use self::event::{Claimant, Input, LinkState, Output};
+pub use self::ideal_guard::ideal_answer;
 pub use self::ids::{BackendId, CheckId, MemberId, PortId, ServiceId, VipId};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::message::{
     Abilities, Advertisement, Findings, Grant, Holder, Incarnation, LastSeen, Mac, Message,
-    Objection, PathFailure, RequestedVip, Resignation, VipAdvertisement, VoteRequest,
+    Objection, PathFailure, RequestedAddress, Resignation, VipAdvertisement, VoteRequest,
 };
 pub use self::overrides::{
     AdminState, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, OverridesFull,
@@ -86,7 +88,6 @@ pub use self::overrides::{
 };
 pub use self::policy::{Candidacy, Contribution, Damping};
 pub use self::reason::Reason;
-pub use self::rehearsal::{Rehearsal, ideal_answer};
 pub use self::saved::SavedState;
 pub use self::services::{
     Advice, Backend, CheckResult, Endpoint, Health, ResolvedAddress, Service, VerdictChange,
@@ -101,10 +102,9 @@ pub use self::vip::VipInstance;
 
 use self::advertise::Advertiser;
 use self::agenda::Agenda;
-use self::election::quorum::Intent;
 use self::election::{Election, Outbox};
 use self::event::Effects;
-use self::guard::VipOrder;
+use self::guard::{GuardVip, Inherited, VipOrder};
 use self::node::{Context, NodeState};
 use self::policy::{group, placement};
 use self::timing::Timing;
@@ -124,6 +124,8 @@ pub struct Core {
     awaiting_reply: BTreeSet<MemberId>,
     /// Something was recorded since the last decision.
     has_news: bool,
+    /// The addresses of a VIP have changed since the supervisor last looked.
+    needs_new_guard: bool,
     decided_at: Time,
     agenda: Agenda,
     effects: Effects,
@@ -143,6 +145,7 @@ impl Core {
             outbox: Outbox::default(),
             awaiting_reply: BTreeSet::new(),
             has_news: false,
+            needs_new_guard: false,
             decided_at: now,
             agenda,
             effects: Effects::default(),
@@ -150,7 +153,8 @@ impl Core {
         }
     }
 
-    /// Applies new settings. The node and its kind of quorum have to be the same.
+    /// Applies new settings. The node and its kind of quorum have to be the same, and other voters
+    /// have to pass [`KnownLists::check_change`].
     ///
     /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
     /// gone. Services, backends and checks keep their state by id. New priorities, weights and
@@ -161,7 +165,7 @@ impl Core {
         for settings in self.node.reload(settings, now) {
             self.vips.push(match before.remove(&settings.id) {
                 Some(mut vip) => {
-                    vip.candidate.reload(settings);
+                    self.needs_new_guard |= vip.reload(settings, now);
                     vip
                 }
                 None => VipInstance::new(settings),
@@ -171,13 +175,27 @@ impl Core {
         self.agenda.reset(self.vips.len(), now);
         for removed in before.into_keys() {
             self.node.members.forget_resignations(removed);
+            self.needs_new_guard = true;
         }
+        self.retire_votes();
         // There may be overrides for names that are new in this configuration.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
         self.effects.publish_change();
         self.effects.push(Output::PoolsChanged);
         self.has_news = true;
+    }
+
+    /// Keeps the votes for the addresses that have left their VIPs, until a new guard has removed
+    /// them (R23).
+    fn retire_votes(&mut self) {
+        let of_vips = self.vips.iter().flat_map(|vip| {
+            let addresses = vip.settings().addresses.iter();
+            addresses.map(|address| (*address, vip.id()))
+        });
+        if let Some(quorum) = &mut self.node.quorum {
+            quorum.retire_other_addresses(&of_vips.collect());
+        }
     }
 
     /// Records an input, and decides. For a caller that has nothing else to read.
@@ -223,6 +241,11 @@ impl Core {
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| {
                     vip.address_answered(mac, by_ip, context);
+                });
+            }
+            Input::Addition { vip, report } => {
+                self.with_vip(vip, now, |vip, context| {
+                    vip.record_addition(report, context);
                 });
             }
             Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
@@ -359,7 +382,11 @@ impl Core {
                 }
             }
             Input::Synced => node.readiness.set_synced(),
-            Input::Shutdown => node.record_stop_request(now),
+            Input::Shutdown => {
+                node.record_stop_request(now);
+                // A witness or a drained node has no transition that would announce its leaving.
+                effects.advertise_now = true;
+            }
         }
     }
 
@@ -508,13 +535,8 @@ impl Core {
                     context,
                 );
             });
-            let vip = &self.vips[*index];
             if let Some(quorum) = &mut self.node.quorum {
-                let intent = vip.election.intent();
-                let term = vip
-                    .term()
-                    .saturating_add((intent == Intent::Acquire).into());
-                quorum.set_intent(vip.id(), intent, term, now);
+                self.vips[*index].update_votes(quorum, now);
             }
         }
         let context = self.node.context(now);
@@ -602,7 +624,9 @@ impl Core {
         let vip = &mut self.vips[index];
         let summary = vip.advertised_summary();
         let was_holding = vip.is_holding();
+        let had_addition = vip.addition.is_some();
         step(vip, &self.node.context(now));
+        self.needs_new_guard |= had_addition && vip.addition.is_none();
         if vip.advertised_summary() != summary {
             self.effects.publish_change();
             self.agenda.wake(index, now);
@@ -623,7 +647,7 @@ impl Core {
         }
         if let Some(resignation) = vip.resignation.take() {
             self.node.record_release(resignation, now);
-            self.outbox.broadcast(resignation, &self.node.members, now);
+            self.outbox.broadcast(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
             // The guard has opened the fence of this VIP for the length of its hold. One that has
@@ -654,13 +678,25 @@ impl Core {
         self.node.is_ready()
     }
 
-    /// Whether the process can end: every VIP is released, and every resignation acknowledged.
+    /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
+    /// `PROTOCOL.md`). Meanwhile it can hold a VIP with the votes of the others.
+    pub fn waits_to_vote(&self) -> bool {
+        self.quorum().is_some() && !self.node.can_vote
+    }
+
+    /// Whether the process can end: every VIP is released, and the running members have
+    /// acknowledged that.
     pub fn is_stopped(&self) -> bool {
         let has_released = self
             .vips
             .iter()
             .all(|vip| vip.state() == VipState::Initialize);
-        self.node.stop.is_some() && has_released && self.outbox.is_empty()
+        let mut recipients = self
+            .outbox
+            .recipients()
+            .filter_map(|id| self.members().get(id));
+        let is_awaited = |member: &Member| member.is_present(self.decided_at);
+        self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
     /// Whether the driver sends a beacon with the advertisement that it sends now.
@@ -784,6 +820,33 @@ impl Core {
     /// The VIPs, in the file's order.
     pub fn vips(&self) -> &[VipInstance] {
         &self.vips
+    }
+
+    /// The VIPs for a new guard. The addresses that a reload has added to a configured VIP become
+    /// a VIP of their own, at the end of the list.
+    pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
+        let mut additions = Vec::new();
+        for vip in &mut vips {
+            let added = self
+                .vip(vip.id)
+                .map_or(&[][..], VipInstance::added_addresses);
+            if added.is_empty() {
+                continue;
+            }
+            vip.addresses.retain(|address| !added.contains(address));
+            let subnets = vip
+                .subnets
+                .extract_if(.., |(address, _)| added.contains(address));
+            additions.push(GuardVip {
+                id: vip.id.counterpart(),
+                addresses: added.to_vec(),
+                subnets: subnets.collect(),
+                inherited: Inherited::default(),
+                ..vip.clone()
+            });
+        }
+        vips.append(&mut additions);
+        vips
     }
 
     /// A VIP.

@@ -51,7 +51,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         version: String::new(),
         sync_timeout: Duration::ZERO,
         config: [0; 8],
-        majority_of: None,
+        voters: None,
         hang_timeout: Duration::from_millis(250),
         witness: false,
         small_cluster_peers: 10,
@@ -59,7 +59,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         vips: vec![VipSettings {
             id: VIP,
             name: "vi_1".into(),
-            addresses: Vec::new(),
+            addresses: vec![address(100).ip()],
             base_priority: priority,
             advertisement_interval: Duration::from_millis(100),
             preempt_policy: PreemptPolicy::default(),
@@ -224,6 +224,24 @@ fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
     assert_eq!(node.priority(), 92);
     node.run_for(Duration::from_secs(1));
     assert!(node.has_kept_vip());
+}
+
+#[test]
+fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes() {
+    let mut settings = settings(101, &["web1"], &[]);
+    let mut node = Node::holding(settings.clone());
+    settings.vips[0].addresses = vec![address(101).ip()];
+    node.reload(settings);
+    node.run_for(Duration::from_secs(1));
+    let mut steps: Vec<&str> = (node.outputs.iter())
+        .filter_map(|output| match output {
+            Output::Transition(transition) => Some(transition.cause.as_str()),
+            Output::Order(_, VipOrder::Probe(..)) => Some("probe"),
+            _ => None,
+        })
+        .collect();
+    steps.dedup();
+    assert_eq!(steps, ["addresses_replaced", "probe", "vacant"]);
 }
 
 #[test]
@@ -421,7 +439,7 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
 /// The settings of the node that has written the files in `saved/`. It is its own majority.
 fn saved_settings() -> Settings {
     Settings {
-        majority_of: Some(1),
+        voters: Some(Voters::from_iter([MemberId(1)])),
         ..settings(101, &["web1", "web2"], &["disk"])
     }
 }
@@ -470,7 +488,7 @@ fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     let mut old = old_daemon();
     let json = serde_json::to_string_pretty(&old.core.save(old.now)).expect("JSON has all types");
     let changed = Settings {
-        majority_of: Some(1),
+        voters: Some(Voters::from_iter([MemberId(1)])),
         ..settings(50, &["web3", "web2", "web1"], &["disk"])
     };
     let new = new_daemon(&json, changed, old.now);
@@ -521,7 +539,7 @@ fn the_saved_state_of_version_0_3_0_is_read_without_loss() {
 #[test]
 fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
     let json = r#"{"later":1,"vips":{"1":{"later":{},"election":{},"candidate":{"reach":{"loss":{}}}}},"readiness":{},
-        "votes":{"vips":[[1,{"promise":{},"received":{"2":{}}}]]},
+        "votes":{"addresses":{"192.0.2.1":{"promise":{},"request":{},"received":{"2":{}}}}},
         "services":{"list":[{"backends":[{"settings":{},"endpoints":[{"health":{},"advice":{}}]}]}]}}"#;
     let mut core = Core::new(saved_settings(), Time::ZERO);
     core.restore(
@@ -704,4 +722,19 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
     assert!((0..10).any(|_| interval(0) == 250));
     // The advertisement and the next tick.
     assert_eq!([interval(3), interval(3)], [2 * 3, 0]);
+}
+
+#[test]
+fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    node.handle(Input::Link {
+        vip: VIP,
+        state: LinkState::Down,
+        mac: Mac([2; 6]),
+    });
+    node.run_for(Duration::from_secs(1));
+    node.outputs.clear();
+    node.handle(Input::Shutdown);
+    let is_leaving = |output: &Output| matches!(output, Output::Advertise(sent) if sent.leaving);
+    assert!(node.outputs.iter().any(is_leaving));
 }

@@ -18,14 +18,14 @@ use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId,
-    Message, Objection, PathFailure, PortId, Reason, RequestedVip, Resignation, Verdict,
-    VipAdvertisement, VipId, VipState, VoteRequest,
+    Message, Objection, PathFailure, PortId, Reason, RequestedAddress, Resignation, Verdict,
+    VipAdvertisement, VipId, VipState, VoteRequest, Voters,
 };
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
-/// The longest list. VIPs and members beyond it are not sent.
-pub const MAX_ITEMS: usize = 512;
+/// The longest list. Items beyond it are not sent.
+pub const MAX_ITEMS: usize = 2048;
 /// The longest text in bytes. A longer one is sent without its end.
 const MAX_TEXT: usize = 63;
 /// The shortest and the longest advertisement interval that a node accepts from another.
@@ -69,21 +69,23 @@ pub fn encode(message: &Message) -> Vec<u8> {
             out.push(VOTE_REQUEST);
             out.extend(request.requested_at.to_be_bytes());
             put_duration(&mut out, request.valid_for);
-            put_list(&mut out, &request.vips, |out, requested| {
+            put_voters(&mut out, &request.voters);
+            put_list(&mut out, &request.addresses, |out, requested| {
+                put_address(out, requested.address);
                 out.extend(requested.vip.0.to_be_bytes());
                 out.extend(requested.term.to_be_bytes());
             });
-            put_list(&mut out, &request.unused, |out, vip| {
-                out.extend(vip.0.to_be_bytes());
+            put_list(&mut out, &request.unused, |out, address| {
+                put_address(out, *address);
             });
         }
         Message::Grant(grant) => {
             out.push(GRANT);
             out.extend(grant.requested_at.to_be_bytes());
             put_duration(&mut out, grant.valid_for);
-            out.extend(grant.expected_nodes.to_be_bytes());
-            put_list(&mut out, &grant.vips, |out, vip| {
-                out.extend(vip.0.to_be_bytes());
+            put_list(&mut out, &grant.other_lists, put_voters);
+            put_list(&mut out, &grant.addresses, |out, address| {
+                put_address(out, *address);
             });
         }
     }
@@ -117,19 +119,21 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
         VOTE_REQUEST => Message::VoteRequest(VoteRequest {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
-            vips: input.list(|input| {
-                Ok(RequestedVip {
+            voters: take_voters(&mut input)?,
+            addresses: input.list(|input| {
+                Ok(RequestedAddress {
+                    address: input.address()?,
                     vip: VipId(input.u64()?),
                     term: input.u32()?,
                 })
             })?,
-            unused: input.list(|input| Ok(VipId(input.u64()?)))?,
+            unused: input.list(Input::address)?,
         }),
         GRANT => Message::Grant(Grant {
             requested_at: input.u64()?,
             valid_for: input.duration()?,
-            expected_nodes: input.u16()?,
-            vips: input.list(|input| Ok(VipId(input.u64()?)))?,
+            other_lists: input.list(take_voters)?,
+            addresses: input.list(Input::address)?,
         }),
         _other => return Err(Reject::Malformed),
     })
@@ -176,6 +180,17 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
         out.extend(member.0.to_be_bytes());
         out.extend(port.0.to_be_bytes());
     });
+    put_voters(out, &advertisement.voters);
+    out.push(u8::from(advertisement.can_vote));
+}
+
+fn put_voters(out: &mut Vec<u8>, voters: &Voters) {
+    put_list(out, voters.ids(), |out, id| out.extend(id.0.to_be_bytes()));
+}
+
+fn take_voters(input: &mut Input<'_>) -> Result<Voters, Reject> {
+    let ids = input.list(|input| Ok(MemberId(input.u64()?)))?;
+    Ok(ids.into_iter().collect())
 }
 
 /// Writes whether the ports are known, and their list.
@@ -230,6 +245,8 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
             failed_checks: input
                 .list(|input| Ok((MemberId(input.u64()?), PortId(input.u32()?))))?,
         },
+        voters: take_voters(input)?,
+        can_vote: input.bool()?,
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
     if is_valid {
@@ -520,6 +537,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn voters() -> Voters {
+        [3, 5, 9].map(MemberId).into_iter().collect()
+    }
+
     fn advertisement() -> Advertisement {
         Advertisement {
             sequence: 7,
@@ -540,6 +561,8 @@ mod tests {
                 is_busy: true,
             },
             usable_services: 0,
+            voters: voters(),
+            can_vote: true,
             findings: Findings {
                 closed_ports: vec![(MemberId(9), None)],
                 failed_checks: vec![(MemberId(9), PortId(8))],
@@ -592,11 +615,13 @@ mod tests {
         Message::VoteRequest(VoteRequest {
             requested_at: 1 << 40,
             valid_for: Duration::from_millis(500),
-            vips: vec![RequestedVip {
+            voters: voters(),
+            addresses: vec![RequestedAddress {
+                address: [192, 0, 2, 2].into(),
                 vip: VipId(2),
                 term: 3,
             }],
-            unused: vec![VipId(4)],
+            unused: vec![[192, 0, 2, 4].into()],
         })
     }
 
@@ -646,8 +671,11 @@ mod tests {
             Message::Grant(Grant {
                 requested_at: u64::MAX,
                 valid_for: Duration::from_millis(500),
-                expected_nodes: 5,
-                vips: vec![VipId(2), VipId(3)],
+                other_lists: vec![voters()],
+                addresses: vec![
+                    [192, 0, 2, 2].into(),
+                    [0x2001, 0xdb8, 0, 0, 0, 0, 0, 3].into(),
+                ],
             }),
         ]
     }

@@ -4,12 +4,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use chinthe_core::timing::LEASE_RENEWAL;
-use chinthe_core::{Input, Override};
+use chinthe_core::{Input, Override, Voters};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::faults::{Fault, OperatorCommand, Stall};
 use crate::kernel::{Entry, Request};
-use crate::machine::{Machine, PathFaults, backend_address, backend_id, member, vip_id};
+use crate::machine::{Addresses, Machine, PathFaults, backend_address, backend_id, member, vip_id};
 use crate::network::Quality;
 use crate::world::{Event, World};
 
@@ -98,7 +98,7 @@ impl World {
             Fault::RemoveAddresses(machine) => {
                 if self.machines[*machine].runs() {
                     let kernel = &mut self.machines[*machine].kernel;
-                    (0..self.common.vips)
+                    (0..=self.common.vips)
                         .for_each(|vip| kernel.set(vip, Entry::Address, None, now));
                     self.report_interface_change(*machine);
                 }
@@ -120,6 +120,10 @@ impl World {
                 self.machines[*machine].file = (node.clone(), *config);
             }
             Fault::Reload(machine) => self.reload(*machine),
+            Fault::ChangeVoters { machine, voters } => self.change_voters(*machine, voters),
+            Fault::ChangeAddresses { machine, addresses } => {
+                self.change_addresses(*machine, *addresses);
+            }
             Fault::Upgrade(machine) => self.upgrade(*machine),
             Fault::Paths { machine, faults } => self.set_path_faults(*machine, *faults),
         }
@@ -157,7 +161,42 @@ impl World {
                 self.start(machine);
             }
         }
+        let addresses = Addresses {
+            is_renamed: false,
+            ..self.machines[0].addresses
+        };
+        (0..self.machines.len()).for_each(|machine| self.change_addresses(machine, addresses));
+        // All machines become voters again, at the same moment. That needs no steps.
+        for machine in 0..self.machines.len() {
+            if self.machines[machine].voters.take().is_some() {
+                self.reload(machine);
+            }
+        }
         self.check_invariants();
+    }
+
+    fn change_addresses(&mut self, index: usize, addresses: Addresses) {
+        let machine = &mut self.machines[index];
+        let is_paused = machine.daemon.is_some() && !machine.daemon_runs();
+        if !is_paused && std::mem::replace(&mut machine.addresses, addresses) != addresses {
+            // Two holders of an address see their conflict only if they have it in the same VIP.
+            self.network.healed_at = self.now;
+            self.reload(index);
+            self.report_neighbours(index);
+        }
+    }
+
+    fn change_voters(&mut self, index: usize, voters: &Voters) {
+        let machine = &self.machines[index];
+        let daemon = machine.daemon.as_ref().filter(|_| machine.daemon_runs());
+        let lists = daemon.and_then(|daemon| {
+            let quorum = daemon.core.quorum()?;
+            Some(quorum.known_lists(daemon.core.members(), self.local(index)))
+        });
+        if lists.is_some_and(|lists| lists.check_change(voters).is_ok()) {
+            self.machines[index].voters = Some(voters.clone());
+            self.reload(index);
+        }
     }
 
     /// A machine's guard reports whether it reaches other machines on the VIPs' network.

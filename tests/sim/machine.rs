@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac,
-    MemberId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings,
-    Settings, Time, Tracked, VipId, VipSettings, Weight,
+    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Incarnation, Mac, MemberId,
+    PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings,
+    Time, Tracked, VipId, VipSettings, Voters, Weight,
 };
 
 use crate::daemon::Daemon;
@@ -50,7 +50,7 @@ pub(crate) struct Common {
     pub(crate) probe_method: ProbeMethod,
     /// The kernels support the fence.
     pub(crate) fenced: bool,
-    /// `quorum = "majority"` with all machines.
+    /// `quorum = "majority"`. At first all machines are voters.
     pub(crate) majority: bool,
     /// With more other nodes than this, some nodes advertise less often.
     pub(crate) crowd: usize,
@@ -158,6 +158,18 @@ impl Node {
     }
 }
 
+/// How a configuration differs from the first one in the VIPs' addresses and names.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Addresses {
+    /// The VIP that has a further address. In the kernel, that address follows those of all VIPs.
+    pub(crate) extra_in: Option<usize>,
+    /// All VIPs have other ids.
+    pub(crate) is_renamed: bool,
+}
+
+/// What a new name adds to the id of a VIP.
+const RENAMED: u64 = 1000;
+
 /// One machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine {
@@ -166,6 +178,9 @@ pub(crate) struct Machine {
     pub(crate) config: u64,
     /// The settings in the configuration file, for the next start or reload.
     pub(crate) file: (Node, u64),
+    /// The voters in its configuration; `None` for all machines.
+    pub(crate) voters: Option<Voters>,
+    pub(crate) addresses: Addresses,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) wall_clock_ahead: i64,
     pub(crate) clock: Clock,
@@ -214,6 +229,8 @@ impl Machine {
             node: node.clone(),
             config: 0,
             file: (node.clone(), 0),
+            voters: None,
+            addresses: Addresses::default(),
             wall_clock_ahead: 0,
             clock,
             powered: true,
@@ -221,7 +238,7 @@ impl Machine {
             clock_stood_until: Time::ZERO,
             link: true,
             back_since: Time::ZERO,
-            kernel: Kernel::new(common.vips, common.timing()),
+            kernel: Kernel::new(common.vips + 1, common.timing()),
             delayed_until: Time::ZERO,
             answered_late_at: Time::ZERO,
             path_faults: PathFaults::default(),
@@ -334,13 +351,15 @@ fn a_process_that_waits_for_a_local_time_wakes_when_the_clock_shows_it() {
 }
 
 /// The core's settings of a node.
-pub(crate) fn settings(
-    index: usize,
-    nodes: usize,
-    node: &Node,
-    config: u64,
-    common: &Common,
-) -> Settings {
+pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> Settings {
+    let Machine {
+        node,
+        config,
+        voters,
+        ..
+    } = &machines[index];
+    let nodes = machines.len();
+    let voters = voters.clone().unwrap_or_else(|| list(0..nodes));
     let is_witness = common.witness == Some(index);
     let mut track = Vec::new();
     if !is_witness {
@@ -387,10 +406,20 @@ pub(crate) fn settings(
             })
             .collect(),
     });
+    let Addresses {
+        extra_in,
+        is_renamed,
+    } = machines[index].addresses;
+    let addresses_of = |vip: usize| {
+        let extra = (extra_in == Some(vip)).then_some(common.vips);
+        [vip].into_iter().chain(extra).map(vip_address).collect()
+    };
+    let digest =
+        config | extra_in.map_or(0, |vip| vip as u64 + 1) << 32 | u64::from(is_renamed) << 48;
     let vip = |vip: usize| VipSettings {
         drain_timeout: Duration::from_secs(3600),
-        id: vip_id(vip),
-        addresses: vec![vip_address(vip)],
+        id: VipId(vip_id(vip).0 + RENAMED * u64::from(is_renamed)),
+        addresses: addresses_of(vip),
         base_priority: if is_witness { 1 } else { node.base_priority },
         advertisement_interval: common.interval,
         name: vip_name(vip),
@@ -423,8 +452,8 @@ pub(crate) fn settings(
         } else {
             Duration::ZERO
         },
-        config: config.to_be_bytes(),
-        majority_of: common.majority.then_some(nodes as u16),
+        config: digest.to_be_bytes(),
+        voters: common.majority.then_some(voters),
         hang_timeout: common.hang_timeout,
         witness: is_witness,
         expected_peers: if common.one_seed {
@@ -443,16 +472,9 @@ pub(crate) fn settings(
     }
 }
 
-/// A core that has just started.
-pub(crate) fn core(
-    index: usize,
-    nodes: usize,
-    node: &Node,
-    config: u64,
-    common: &Common,
-    local: Time,
-) -> Core {
-    Core::new(settings(index, nodes, node, config, common), local)
+/// A list of voters with these machines.
+pub(crate) fn list(machines: impl IntoIterator<Item = usize>) -> Voters {
+    machines.into_iter().map(member).collect()
 }
 
 /// The name of the only service.
@@ -478,7 +500,7 @@ pub(crate) fn vip_id(vip: usize) -> VipId {
 }
 
 pub(crate) fn vip_index(vip: VipId) -> usize {
-    vip.0 as usize - 1
+    (vip.0 % RENAMED) as usize - 1
 }
 
 pub(crate) fn backend_address(backend: usize) -> SocketAddr {
@@ -507,6 +529,14 @@ pub(crate) fn address(index: usize) -> IpAddr {
 
 pub(crate) fn vip_address(vip: usize) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 77, 1, vip as u8))
+}
+
+/// The inverse of [`vip_address`].
+pub(crate) fn address_index(address: IpAddr) -> usize {
+    match address {
+        IpAddr::V4(address) => address.octets()[3].into(),
+        IpAddr::V6(_) => unreachable!("the simulation has only IPv4"),
+    }
 }
 
 pub(crate) fn mac(index: usize) -> Mac {

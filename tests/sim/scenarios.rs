@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use chinthe_core::{AdminState, OverrideTarget, OverrideValue, ProbeMethod};
+use chinthe_core::{AdminState, OverrideTarget, OverrideValue, ProbeMethod, Quorum};
 
 use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, Node, member, node_name, vip_name};
+use crate::machine::{Common, Node, list, member, node_name, vip_name};
 use crate::ring::{Fate, follow};
 use crate::steps::{Effect, Place, Trigger};
 use crate::takeover::cluster_of;
@@ -97,6 +97,7 @@ fn cluster(words: &[&str]) -> Result<World, String> {
             "majority" => common.majority = true,
             "one-seed" => common.one_seed = true,
             "no-probes" => common.probe_method = ProbeMethod::Timeout,
+            "slow" => common.interval = Duration::from_millis(500),
             "no-preempt" => nodes.iter_mut().for_each(|node| node.preempt = false),
             other => return Err(format!("unknown option `{other}`")),
         }
@@ -134,6 +135,13 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
                 .traps
                 .set
                 .push((trigger, Effect::Delay(duration(time)?)));
+        }
+        ["voters", voters, "on", ref names @ ..] => {
+            let voters = list(nodes(voters.split(','))?);
+            for machine in nodes(names.iter().copied())? {
+                let voters = voters.clone();
+                world.inject(&Fault::ChangeVoters { machine, voters });
+            }
         }
         ["heal"] => {
             world
@@ -178,6 +186,11 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             daemon: true,
             guard: true,
         },
+        ["suspend", name] => Fault::Pause {
+            machine: node(name)?,
+            clock_stands: true,
+        },
+        ["resume", name] => Fault::Resume(node(name)?),
         ["continue", name] => Fault::Continue(node(name)?),
         [verb @ ("unplug" | "plug"), name] => Fault::Link {
             machine: node(name)?,
@@ -190,6 +203,12 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             },
             OverrideValue::State(AdminState::Drain),
         ),
+        ["ready", name] => command(
+            OverrideTarget::Node {
+                node: node_name(node(name)?),
+            },
+            OverrideValue::State(AdminState::Ready),
+        ),
         ["move", name] => command(
             OverrideTarget::Vip { vip: vip_name(0) },
             OverrideValue::Holder(Some(member(node(name)?))),
@@ -199,11 +218,11 @@ fn parse_fault(world: &World, words: &[&str]) -> Result<Fault, String> {
             to: node(to)?,
             cut: true,
         },
-        ["isolate", name] => {
-            let isolated = node(name)?;
+        ["isolate", ref names @ ..] => {
+            let isolated = nodes(names.iter().copied())?;
             Fault::Partition(
                 (0..world.machines.len() + CLIENTS)
-                    .map(|station| u8::from(station == isolated))
+                    .map(|station| u8::from(isolated.contains(&station)))
                     .collect(),
             )
         }
@@ -234,12 +253,11 @@ fn expect(world: &World, words: &[&str]) -> Result<(), String> {
     };
     let is_true = match *words {
         ["no", "holder"] => holders.is_empty(),
-        ["holder" | "holders", ref names @ ..] => {
-            holders
-                == names
-                    .iter()
-                    .map(|name| node(name))
-                    .collect::<Result<Vec<_>, _>>()?
+        ["holder" | "holders", ref names @ ..] => holders == nodes(names.iter().copied())?,
+        ["voters", voters, "on", name] => {
+            let daemon = world.machines[node(name)?].daemon.as_ref();
+            let quorum = daemon.and_then(|daemon| daemon.core.quorum());
+            quorum.map(Quorum::voters) == Some(&list(nodes(voters.split(','))?))
         }
         ["connections", "on", name] => {
             let owner = node(name)?;
@@ -269,6 +287,10 @@ fn expect(world: &World, words: &[&str]) -> Result<(), String> {
             term()
         ))
     }
+}
+
+fn nodes<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<usize>, String> {
+    names.map(node).collect()
 }
 
 fn node(name: &str) -> Result<usize, String> {

@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::rank::{Rank, holder};
+pub use self::rank::Rank;
+pub(crate) use self::rank::holder;
 pub(crate) use self::resignations::Outbox;
 pub(crate) use self::situation::{Own, Situation};
 
@@ -45,6 +46,8 @@ pub(crate) struct Election {
     term: u32,
     /// The node that was last seen to hold the VIP, also this one.
     last_holder: Option<MemberId>,
+    /// The successor that has not acknowledged this node's resignation, and the time of that.
+    unacknowledged: Option<(MemberId, Time)>,
     /// When [`update`](Self::update) is due even if nothing happens.
     deadline: Option<Time>,
     actions: Vec<Action>,
@@ -181,11 +184,12 @@ impl Election {
     ) -> State {
         // R5. This needs no deadline: the core decides again when a member falls silent.
         if situation.holder().is_some() {
+            self.unacknowledged = None;
             return Backup(None);
         }
         // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
-        let claimed_until =
-            || situation.claimed_until(|rank| attempt.is_none() || rank > situation.own.rank);
+        let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
+        let claimed_until = || situation.waits_for_claims_until(goes_first);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
             self.wake_at(until);
             return Backup(None);
@@ -202,7 +206,12 @@ impl Election {
         let begins_at = if attempt.is_some() {
             free_at
         } else {
-            vacancy.slot_begins_at(free_at, situation)
+            let left_until = self
+                .unacknowledged
+                .and_then(|(id, at)| situation.left_to_successor_until(id, at));
+            vacancy
+                .slot_begins_at(free_at, situation)
+                .max(left_until.unwrap_or_default())
         };
         if situation.now < begins_at {
             self.wake_at(begins_at);
@@ -238,7 +247,7 @@ impl Election {
             .min(attempt.claimed_at + situation.claim_time());
         let has_grants = until >= now + half.min(situation.timing.hold());
         if vacancy.needs_only_last_probes()
-            && (!has_grants || situation.claimed_until(|_| true).is_some())
+            && (!has_grants || situation.waits_for_claims_until(|_| true).is_some())
         {
             vacancy.repeat_last_probes();
             return Claiming(
@@ -299,7 +308,7 @@ impl Election {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
             self.release(None, cause, situation.now);
-        } else if let Some(winner) = situation.winner_of_conflict(since) {
+        } else if let Some(winner) = situation.winner_of_conflict(since, self.term) {
             self.release(Some(winner), Cause::Conflict, situation.now);
         } else {
             self.wake_at(ends_at);
@@ -318,6 +327,16 @@ impl Election {
             ordered_at: now,
         };
         self.wake_at(now + GUARD_ANSWER);
+    }
+
+    /// Begins anew, because a reload has replaced all addresses (R22).
+    pub(crate) fn replace_addresses(&mut self, now: Time) {
+        match self.state {
+            Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
+            Acquiring { .. } => self.give_up(now),
+            Backup(_) | Claiming(..) => self.state = Backup(None),
+            Initialize | Releasing { .. } => {}
+        }
     }
 
     fn wake_at(&mut self, at: Time) {
@@ -404,6 +423,7 @@ impl Election {
 
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, situation: &Situation<'_>) {
         self.actions.push(Action::Resign(successor));
+        self.unacknowledged = successor.map(|id| (id, situation.now));
         self.state = match situation.own.obstacle {
             Some(_) => Initialize,
             // Without a successor, a machine outside the cluster may have taken the address. So all
@@ -427,6 +447,11 @@ impl Election {
                 member, successor, situation,
             )));
         }
+    }
+
+    /// The successor has received this node's resignation.
+    pub(crate) fn successor_acknowledged(&mut self) {
+        self.unacknowledged = None;
     }
 
     /// An operator moves the VIP here from a machine outside the cluster, which removes the address
@@ -499,14 +524,16 @@ impl Election {
         }
     }
 
-    /// The state for an advertisement: `Active` only while the kernel answers.
+    /// The state for an advertisement: `Active` only while the kernel answers. After an expired
+    /// hold the node is no candidate until it has resigned: that resignation would make a holder
+    /// take back the VIP that it has just handed to this node.
     pub(crate) fn advertised_state(&self, now: Time) -> VipState {
         match self.state {
-            Holding { until, .. } if now >= until => VipState::Backup,
+            Holding { until, .. } if now >= until => VipState::Initialize,
             Releasing {
                 cause: Cause::HoldExpired | Cause::NoMajority,
                 ..
-            } => VipState::Backup,
+            } => VipState::Initialize,
             _ => self.public_state(),
         }
     }

@@ -1,22 +1,27 @@
 //! Everything outside an election's own state that its rules depend on.
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum::Quorum;
 use super::rank::{Rank, holder};
 use crate::ids::{MemberId, VipId};
-use crate::members::{Advertising, Members};
+use crate::members::{Advertising, Members, suspect_after};
 use crate::message::Mac;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
 use crate::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
-use crate::transition::Cause;
+use crate::transition::{Cause, VipState};
 
 /// The cluster at one moment, as the election of one VIP sees it.
+#[derive(Clone)]
 pub(crate) struct Situation<'a> {
     /// In a decision, all messages that had arrived by this time are read (R1).
     pub(crate) now: Time,
     pub(crate) vip: VipId,
+    /// The addresses that a hold covers.
+    pub(crate) addresses: Arc<[IpAddr]>,
     pub(crate) me: MemberId,
     pub(crate) own: Own,
     pub(crate) members: &'a Members,
@@ -26,6 +31,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) vips: usize,
     pub(crate) started_at: Time,
     pub(crate) fence_closes_at: Time,
+    /// When this node last released the VIP for lack of votes.
+    pub(crate) lost_majority_at: Time,
 }
 
 /// This node as a candidate.
@@ -68,6 +75,28 @@ impl Situation<'_> {
         ends.max().filter(|until| self.now < *until)
     }
 
+    /// Until when this node waits for the claims of the members with such ranks (R6).
+    ///
+    /// The votes of a majority outweigh all claims. The sender of a claim may never receive this
+    /// node, and would then never withdraw.
+    pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
+        self.claimed_until(counts)
+            .filter(|_| self.granted_until() <= Some(self.now))
+    }
+
+    /// Whether this node gives a claiming member no vote, because a node of higher rank claims the
+    /// VIP, too (R12). `claims`: this node has a claim itself.
+    ///
+    /// Two candidates that don't receive each other can each have half of the votes. The votes for
+    /// the lower rank then expire, and go to the higher one.
+    pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
+        let mut all = self.members.advertising(self.vip);
+        all.find(|(id, ..)| *id == member).is_some_and(|other| {
+            let is_better = |rank| rank > Rank::of(&other);
+            claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
+        })
+    }
+
     pub(super) fn claim_time(&self) -> Duration {
         timing::claim_time(self.vips)
     }
@@ -75,11 +104,32 @@ impl Situation<'_> {
     /// Whether this node wants the VIP, and could get the votes for it (R15).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
-        let voters = || self.members.count_receivers_of(self.me, lately, self.now) + 1;
-        self.own.wants_vip
-            && self
-                .quorum
-                .is_none_or(|quorum| voters() >= quorum.needed(self.now).into())
+        // A holder that receives nothing can lose its majority before the members count as dead.
+        let since = self.lost_majority_at;
+        let has_majority = |quorum: &Quorum| {
+            let own = quorum.voters();
+            let receivers = self.members.receivers_of(self.me, lately, since, self.now);
+            let others = receivers.map(|(id, member)| (id, member.voters()));
+            own.would_elect(others.chain([(self.me, own)]))
+        };
+        self.own.wants_vip && self.quorum.is_none_or(has_majority)
+    }
+
+    /// Until when this node leaves the VIP to a living successor that has not acknowledged its
+    /// resignation (R2).
+    ///
+    /// A holder whose packets are lost hands the VIP over, and its resignation is lost, too. The
+    /// successor then has to notice the silence. An old holder that took the VIP back before that
+    /// would advertise it again, and keep it for ever.
+    pub(super) fn left_to_successor_until(&self, id: MemberId, resigned_at: Time) -> Option<Time> {
+        let successor = self.members.get(id)?;
+        let silent_at = resigned_at + suspect_after(self.timing.interval);
+        let noticed_at = match self.own.probe_method {
+            ProbeMethod::Arp => silent_at,
+            ProbeMethod::Timeout => silent_at + self.timing.stale_time() * 16 / 15,
+        };
+        let is_eligible = successor.advertised(self.vip)?.state != VipState::Initialize;
+        is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
     }
 
     /// Whether a node of higher rank waits for the address to stop answering (R4).
@@ -105,7 +155,7 @@ impl Situation<'_> {
     /// Until when a majority grants the VIP to this node. `None` if it needs no grants.
     pub(crate) fn granted_until(&self) -> Option<Time> {
         self.quorum
-            .map(|quorum| quorum.granted_until(self.vip, self.now))
+            .map(|quorum| quorum.granted_until(&self.addresses))
     }
 
     /// The end of a hold that is ordered or renewed now (R8, R13).
@@ -126,28 +176,42 @@ impl Situation<'_> {
         }
     }
 
-    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`.
+    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`,
+    /// and has this `term`.
     ///
     /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
     /// are never alive together.
-    pub(super) fn winner_of_conflict(&self, since: Time) -> Option<MemberId> {
+    pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
         let others = others.filter(|(_, member, _)| {
             member.advertised_at() >= since && member.is_present(self.now)
         });
         others
-            .filter(|other| self.yields_to(other, since))
+            .filter(|other| self.yields_to(other, since, term))
             .max_by_key(Rank::of)
             .map(|(id, ..)| id)
     }
 
-    fn yields_to(&self, other @ (_, member, vip): &Advertising<'_>, since: Time) -> bool {
+    fn yields_to(
+        &self,
+        other @ (_, member, vip): &Advertising<'_>,
+        since: Time,
+        term: u32,
+    ) -> bool {
+        // With a majority, a second holder is one whose clock has stood still (A3). Its votes have
+        // gone to the newer hold, and the age of its own hold is too low.
+        if self.quorum.is_some() && vip.term != term {
+            return vip.term > term;
+        }
         let own_age = self.now.since(since);
         let other_age = vip.held_for + self.now.since(member.advertised_at());
+        let is_tie = self.own.rank.ties_with(Rank::of(other));
         if self.own.rank > Rank::of(other) {
-            !self.own.preempts && other_age > own_age + SENIORITY / 2
+            let preempts = self.own.preempts && !is_tie;
+            !preempts && other_age > own_age + SENIORITY / 2
         } else {
-            vip.preempts() || own_age <= other_age + SENIORITY
+            let is_preempted = vip.preempts() && !is_tie;
+            is_preempted || own_age <= other_age + SENIORITY
         }
     }
 }

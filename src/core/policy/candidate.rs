@@ -330,7 +330,7 @@ impl Candidate {
     pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
-        if node.settings.witness {
+        if node.settings.witness || node.is_unlisted() {
             Some(Cause::Ineligible)
         } else if node.stop.is_some() {
             Some(Cause::Shutdown)
@@ -574,6 +574,7 @@ impl Candidate {
         [
             self.hold_down_at(now).map(|(until, _)| until),
             path_due_at,
+            self.damping.deadline(now),
             self.comparison.deadline(COMPARISON_DELAY),
             self.reach.deadline(),
         ]

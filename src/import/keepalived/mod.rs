@@ -19,6 +19,7 @@ use super::line::{Line, Unconverted};
 use super::report::Report;
 use super::report::Severity::{LeftOut, Note};
 use super::services::Service;
+use super::value::Value;
 use super::words::Word;
 
 pub(super) use instance::without_prefix;
@@ -72,8 +73,8 @@ pub(super) struct Instance {
     pub(super) advertised_on: String,
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
-    /// The entries of `routes`, as TOML.
-    pub(super) routes: Vec<String>,
+    /// The entries of `routes`.
+    pub(super) routes: Vec<Value>,
     pub(super) tracked_scripts: Vec<TrackedScript>,
     pub(super) group: Option<String>,
     /// The commands of `notify`, `notify_master` and so on, by their keyword.
@@ -116,8 +117,12 @@ const GLOBALS: &Unconverted = &[
     (
         LeftOut,
         "chinthe sends no mail; use its metrics for alerts",
-        "notification_email notification_email_from smtp_server smtp_connect_timeout smtp_alert smtp_alert_vrrp \
-         email_faults",
+        "smtp_alert smtp_alert_vrrp smtp_alert_checker",
+    ),
+    (
+        Note,
+        "chinthe sends no mail",
+        "notification_email notification_email_from smtp_server smtp_connect_timeout smtp_helo_name email_faults",
     ),
     (Note, "checks run as the daemon's user", "script_user"),
     (

@@ -3,6 +3,8 @@
 //! This module puts into words what the nodes advertise. `core/policy` has the decisions and their
 //! reasons.
 
+use std::cmp::Reverse;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,8 +12,8 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Reason, Time,
-    Tracked, VipAdvertisement, VipState, Weight,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Quorum, Rank, Reason,
+    Time, Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -21,6 +23,7 @@ struct CandidateView<'a> {
     id: MemberId,
     name: &'a str,
     state: MemberState,
+    address: IpAddr,
     silent_for: Duration,
     advertised: VipAdvertisement,
     /// This node has the other one's priorities and checks.
@@ -51,21 +54,26 @@ pub(super) struct Explainer<'a> {
 impl Explainer<'_> {
     /// Every node that is configured for a VIP, by descending priority.
     pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
-        let views = self.views(vip);
         let holder = self.core.holder(vip_id(vip.elected_as()), self.now);
+        let mut views = self.views(vip);
+        views.sort_by_key(|view| {
+            let rank = Rank::advertised(&view.advertised, view.address);
+            Reverse((Some(view.id) == holder, view.is_eligible(), rank))
+        });
         let holder = holder.and_then(|id| views.iter().find(|view| view.id == id));
         let best = views
             .iter()
             .filter(|view| view.is_eligible())
-            .max_by_key(|view| view.priority());
+            .min_by_key(|view| Reverse(view.priority()));
         let best = best.map_or("", |view| view.name);
         let mut candidates: Vec<status::Candidate> = views
             .iter()
-            .map(|view| status::Candidate {
+            .enumerate()
+            .map(|(place, view)| status::Candidate {
                 node: view.name.to_owned(),
                 effective_priority: view.priority(),
                 eligible: view.is_eligible(),
-                explanation: Some(self.explain(vip, view, holder, best)),
+                explanation: Some(self.explain(vip, view, place, holder, best)),
             })
             .collect();
         candidates
@@ -81,6 +89,7 @@ impl Explainer<'_> {
                 id: member_id(&self.identity.name),
                 name: &self.identity.name,
                 state: MemberState::Alive,
+                address: self.identity.address,
                 silent_for: Duration::ZERO,
                 advertised,
                 is_comparable: true,
@@ -90,6 +99,7 @@ impl Explainer<'_> {
                 id,
                 name: member.name(),
                 state: member.state(self.now),
+                address: member.address(),
                 silent_for: self.now.since(member.last_seen_at()),
                 advertised: *member.advertised(vip.id)?,
                 // A witness doesn't have the priorities and checks of the others.
@@ -106,6 +116,15 @@ impl Explainer<'_> {
             .witness
             .iter()
             .any(|witness| witness == name)
+    }
+
+    /// Whether a node needs a majority, and isn't among its own voters.
+    fn is_unlisted(&self, id: MemberId) -> bool {
+        let voters = match self.core.members().get(id) {
+            Some(member) => Some(member.voters()).filter(|voters| !voters.ids().is_empty()),
+            None => self.core.quorum().map(Quorum::voters),
+        };
+        voters.is_some_and(|voters| !voters.contains(id))
     }
 
     /// The result of a tracked service or check on a node, if this node has one.
@@ -156,6 +175,7 @@ impl Explainer<'_> {
         &self,
         vip: &config::Vip,
         view: &CandidateView<'_>,
+        place: usize,
         holder: Option<&CandidateView<'_>>,
         best: &str,
     ) -> Explanation {
@@ -204,6 +224,7 @@ impl Explainer<'_> {
             })
         });
         Explanation {
+            place,
             base_priority,
             contributions: contributions.collect(),
             reason,
@@ -222,6 +243,9 @@ impl Explainer<'_> {
             MemberState::Suspect => format!("it is silent since {last_seen:.0}"),
             MemberState::Alive if self.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
+            }
+            MemberState::Alive if self.is_unlisted(view.id) => {
+                "it is not in its `[cluster.nodes]`, and with a majority only those nodes hold a VIP".to_owned()
             }
             MemberState::Alive => self.obstacle_text(view.advertised.obstacle?, vip, view),
         })
@@ -267,6 +291,7 @@ impl Explainer<'_> {
             | Cause::Priority
             | Cause::Moved
             | Cause::PathFailed
+            | Cause::AddressesReplaced
             | Cause::HoldExpired => format!("it can't hold the VIP now ({})", cause.as_str()),
         }
     }
@@ -352,7 +377,9 @@ fn reason_text(
         Reason::HolderNotReceived => format!("it has not reported yet that it receives `{name}`"),
         Reason::GuardStarting => "its guard process is starting".into(),
         Reason::ConnectionSync => format!("it is receiving the forwarded connections of `{name}`"),
-        Reason::NoMajority => "it doesn't exchange messages with a majority of the nodes".into(),
+        Reason::NoMajority => {
+            "it would get no majority: it reaches too few voters, or these have just started".into()
+        }
         Reason::BackendsCompared => {
             format!(
                 "`{name}` has lost its backends, and waits for proof that this node reaches them"

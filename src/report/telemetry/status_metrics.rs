@@ -45,7 +45,7 @@ fn add_node(families: &mut Families<'_>, status: &Status) {
         "Role of this node: a member can hold VIPs, a witness only votes; always 1.",
     );
     families.add("chinthe_ready", &[], status.ready,
-        "Whether this node can serve: it listens, has checked all backends and has received its peers' state.");
+        "Whether this node can serve: it listens, has checked all backends and has received its peers' state. With a majority it also votes.");
     for &state in AdminState::VARIANTS {
         families.add(
             "chinthe_node_admin_state",
@@ -140,7 +140,7 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
         "chinthe_cluster_expected_members",
         &[],
         status.expected_members,
-        "Members that the configuration expects: `expected_nodes`, else the number of named nodes.",
+        "Members that the configuration names.",
     );
     for (member, is_up) in &status.nodes_up {
         families.add("chinthe_member_up", &[("member", member)], *is_up,
