@@ -116,6 +116,9 @@ pub struct Core {
     /// In the configuration's order.
     vips: Vec<VipInstance>,
     vip_positions: BTreeMap<VipId, usize>,
+    /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
+    /// (R24 of `PROTOCOL.md`).
+    removed_term: u32,
     /// When the overrides have to be applied: at once after a change, or when one of them expires.
     apply_overrides_at: Option<Time>,
     advertiser: Advertiser,
@@ -139,7 +142,11 @@ impl Core {
         agenda.reset(vips.len(), now);
         Self {
             vip_positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
-            vips: vips.into_iter().map(VipInstance::new).collect(),
+            vips: vips
+                .into_iter()
+                .map(|vip| VipInstance::new(vip, 0))
+                .collect(),
+            removed_term: 0,
             apply_overrides_at: None,
             advertiser: Advertiser::new(node.timing.interval, now),
             outbox: Outbox::default(),
@@ -168,13 +175,14 @@ impl Core {
                     self.needs_new_guard |= vip.reload(settings, now);
                     vip
                 }
-                None => VipInstance::new(settings),
+                None => VipInstance::new(settings, self.removed_term),
             });
         }
         self.vip_positions = self.vips.iter().map(VipInstance::id).zip(0..).collect();
         self.agenda.reset(self.vips.len(), now);
-        for removed in before.into_keys() {
-            self.node.members.forget_resignations(removed);
+        for removed in before.into_values() {
+            self.removed_term = self.removed_term.max(removed.term());
+            self.node.members.forget_resignations(removed.id());
             self.needs_new_guard = true;
         }
         self.retire_votes();

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Core;
+use super::election::Election;
 use super::election::quorum::{Quorum, SavedVotes};
 use super::event::{Input, Output};
 use super::ids::{MemberId, VipId};
@@ -28,6 +29,7 @@ pub struct SavedState {
     sequence: u64,
     broadcast_sequence: u64,
     last_resignation: u32,
+    removed_term: u32,
     fence_opened_at: Time,
     losses: BTreeMap<MemberId, Losses>,
     readiness: Readiness,
@@ -56,6 +58,7 @@ impl Core {
             sequence: self.node.sequence,
             broadcast_sequence: self.advertiser.broadcast_sequence,
             last_resignation: self.outbox.last_id,
+            removed_term: self.removed_term,
             fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
             losses: self.node.members.save_losses(),
             readiness: self.node.readiness.clone(),
@@ -105,10 +108,13 @@ impl Core {
         node.services = state.services;
         // The guard of a node that has become a witness removes all addresses.
         for vip in self.vips.iter_mut().filter(|_| !node.settings.witness) {
-            if let Some(saved) = state.vips.remove(&vip.id()) {
-                vip.restore(saved, now);
+            match state.vips.remove(&vip.id()) {
+                Some(saved) => vip.restore(saved, now),
+                None => vip.election = Election::after_term(state.removed_term),
             }
         }
+        let removed_terms = state.vips.values().map(SavedVip::term);
+        self.removed_term = removed_terms.fold(state.removed_term, u32::max);
         self.retire_votes();
         self.apply_overrides_at = Some(Time::ZERO);
         self.effects.push(Output::PoolsChanged);

@@ -738,3 +738,16 @@ fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
     let is_leaving = |output: &Output| matches!(output, Output::Advertise(sent) if sent.leaving);
     assert!(node.outputs.iter().any(is_leaving));
 }
+
+#[test]
+fn a_vip_that_is_removed_and_added_again_uses_no_term_twice() {
+    let with_vip = settings(100, &["a"], &[]);
+    let mut node = Node::holding(with_vip.clone());
+    let last_term = node.core.vips()[0].term();
+    node.reload(Settings {
+        vips: Vec::new(),
+        ..with_vip.clone()
+    });
+    node.reload(with_vip);
+    assert_eq!(node.core.vips()[0].term(), last_term);
+}

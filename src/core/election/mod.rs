@@ -1,7 +1,7 @@
 //! The election of one VIP: it keeps two nodes from answering for the same address.
 //!
 //! `PROTOCOL.md` in the crate's directory specifies it, and has the diagram of the states. R1 to
-//! R18 are its rules. This module knows nothing about why a node is eligible, or why a holder hands
+//! R24 are its rules. This module knows nothing about why a node is eligible, or why a holder hands
 //! over: that is `policy`.
 //!
 //! | module | contents |
@@ -114,7 +114,7 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedElection {
-    term: u32,
+    pub(crate) term: u32,
     last_holder: Option<MemberId>,
     is_backup: bool,
     /// The beginning and the end of this node's hold.
@@ -123,6 +123,14 @@ pub(crate) struct SavedElection {
 
 /// The decisions, once in each round (R1).
 impl Election {
+    /// An election whose first hold on this node has a term above this one (R24).
+    pub(crate) fn after_term(term: u32) -> Self {
+        Self {
+            term,
+            ..Self::default()
+        }
+    }
+
     /// Makes the transitions that follow from the time, the advertisements and this node's
     /// eligibility.
     pub(crate) fn update(&mut self, situation: &Situation<'_>) {

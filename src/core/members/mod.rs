@@ -293,7 +293,7 @@ impl Members {
             .is_some_and(|last| term <= *last)
     }
 
-    /// For a VIP that a reload has removed. If it is added again, its terms can start at 0.
+    /// Frees the memory for a VIP that a reload has removed.
     pub(super) fn forget_resignations(&mut self, vip: VipId) {
         for (_, member) in &mut self.list {
             member.resigned.remove(&vip);

@@ -83,14 +83,21 @@ pub(super) struct SavedVip {
     released: Option<(Time, Cause)>,
 }
 
+impl SavedVip {
+    pub(super) fn term(&self) -> u32 {
+        self.election.term
+    }
+}
+
 /// Decisions and events.
 impl VipInstance {
-    pub(super) fn new(settings: VipSettings) -> Self {
+    /// A VIP whose first hold on this node has a term above `last_term`.
+    pub(super) fn new(settings: VipSettings, last_term: u32) -> Self {
         Self {
             addresses: settings.addresses.as_slice().into(),
             addition: None,
             candidate: Candidate::new(settings),
-            election: Election::default(),
+            election: Election::after_term(last_term),
             membership: Membership::default(),
             draining: None,
             released: None,
