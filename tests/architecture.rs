@@ -111,15 +111,26 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
 
 #[test]
 fn the_modules_of_the_node_import_only_from_earlier_ones() {
-    let root = fs::read_to_string("src/node/lib.rs").expect("the crate's root file");
-    let order: Vec<&str> = root
-        .lines()
+    assert_imports_point_one_way(Path::new("src/node"));
+}
+
+#[test]
+fn the_modules_of_the_core_import_only_from_earlier_ones() {
+    assert_imports_point_one_way(Path::new("src/core"));
+}
+
+/// The order of a crate's modules is that of its root file. Tests and links in comments don't count.
+fn assert_imports_point_one_way(directory: &Path) {
+    let root_file = directory.join("lib.rs");
+    let root = fs::read_to_string(&root_file).expect("the crate's root file");
+    let lines = root.lines().map(|line| line.trim_start_matches("pub "));
+    let order: Vec<&str> = lines
         .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
         .collect();
-    for path in sources(Path::new("src/node"))
-        .into_iter()
-        .filter(|path| !path.ends_with("node/lib.rs"))
-    {
+    for path in sources(directory) {
+        if path == root_file || path.ends_with("tests.rs") {
+            continue;
+        }
         let name = path.with_extension("");
         let module = name.iter().nth(2).expect("a path below the crate");
         let rank = order
@@ -127,13 +138,15 @@ fn the_modules_of_the_node_import_only_from_earlier_ones() {
             .position(|known| module == *known)
             .expect("a module of the root file");
         let text = fs::read_to_string(&path).expect("source is UTF-8 text");
-        let is_top = name.iter().count() == 3 || name.ends_with("mod");
+        let depth = name.iter().count() - usize::from(name.ends_with("mod"));
         assert!(
-            !(is_top && text.contains("\nuse super::")),
+            !(depth == 3 && text.contains("\nuse super::")),
             "{} imports from the root file",
             path.display()
         );
-        for rest in text.split("crate::").skip(1) {
+        let code = text.lines().take_while(|line| *line != "mod tests {");
+        let code = code.filter(|line| !line.trim_start().starts_with("//"));
+        for rest in code.flat_map(|line| line.split("crate::").skip(1)) {
             let used = rest
                 .split(|c: char| !c.is_alphanumeric() && c != '_')
                 .next()

@@ -1,20 +1,18 @@
 //! The core's inputs and outputs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::connections::Transfers;
-use super::guard::{VipOrder, VipReport};
-use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
-use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
-use super::overrides::{Override, OverrideTarget};
-use super::paths;
-use super::services::{Advice, ResolvedAddress, VerdictChange};
-use super::time::Time;
-use super::transition::{Cause, Transition, Verdict};
+use crate::guard::{Reset, VipOrder, VipReport};
+use crate::model::{
+    Advertisement, Advice, BackendId, Cause, CheckId, Incarnation, LinkState, Mac, MemberId,
+    Message, Override, OverrideTarget, Resignation, ResolvedAddress, ServiceId, Time, Transition,
+    Verdict, VerdictChange, VipId,
+};
+use crate::paths;
 
 /// An event for the core. Ids that the settings don't have are ignored: a reload may have removed
 /// them.
@@ -172,7 +170,7 @@ pub enum Input {
 impl Input {
     /// False for the frequent inputs. The code that records one of them wakes the VIPs that it
     /// concerns.
-    pub(super) fn always_concerns_all_vips(&self) -> bool {
+    pub(crate) fn always_concerns_all_vips(&self) -> bool {
         !matches!(
             self,
             Self::Held { .. }
@@ -194,32 +192,16 @@ impl Input {
     }
 }
 
-/// Whether the interface of a VIP can have its addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum LinkState {
-    /// The interface can have all addresses.
-    Up,
-    /// The interface can have only the IPv4 or only the IPv6 addresses.
-    Partial,
-    /// The interface is missing, is down, or has no carrier.
-    #[default]
-    Down,
-    /// The interface has lost its own addresses, and with them the route to the clients.
-    WithoutAddress,
-    /// The kernel refuses the addresses, for example because IPv6 is switched off.
-    AddressRefused,
-}
-
-impl LinkState {
-    /// Why this node can't hold the VIP; `None` if it can.
-    pub(super) const fn obstacle(self) -> Option<Cause> {
-        match self {
-            Self::Up | Self::Partial => None,
-            Self::Down => Some(Cause::LinkDown),
-            Self::WithoutAddress => Some(Cause::WithoutAddress),
-            Self::AddressRefused => Some(Cause::AddressRefused),
-        }
-    }
+/// The state of the transfers of connections between this node and the others, by their addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfers {
+    /// The nodes whose connections have arrived.
+    pub received: BTreeSet<IpAddr>,
+    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set
+    /// again.
+    pub confirmed: BTreeSet<IpAddr>,
+    /// Increases while a transfer makes progress.
+    pub progress: u64,
 }
 
 /// An action for the driver.
@@ -240,10 +222,7 @@ pub enum Output {
     SharesChanged { vip: VipId },
     /// Count the open connections to the addresses of a VIP, and then reset some.
     /// [`Input::ConnectionsCounted`] has the number.
-    CountConnections {
-        vip: VipId,
-        reset: crate::guard::Reset,
-    },
+    CountConnections { vip: VipId, reset: Reset },
     /// Cut the connections of a service, or of all, to the addresses of a draining VIP.
     CutConnections {
         vip: VipId,

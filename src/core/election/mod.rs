@@ -31,12 +31,8 @@ use self::State::{Acquiring, Backup, Claiming, Holding, Initialize, Releasing};
 use self::quorum::Intent;
 use self::vacancy::Vacancy;
 use crate::guard::VipOrder;
-use crate::ids::MemberId;
-use crate::message::Mac;
-use crate::settings::ProbeMethod;
-use crate::time::Time;
-use crate::timing::{FENCE_MARGIN, GUARD_ANSWER};
-use crate::transition::{Cause, Phases, Transition, VipState};
+use crate::model::timing::{FENCE_MARGIN, GUARD_ANSWER};
+use crate::model::{Cause, Mac, MemberId, Phases, ProbeMethod, Time, Transition, VipState};
 
 /// The election of one VIP on this node.
 #[derive(Debug, Clone, Default)]

@@ -2,10 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::ids::VipId;
 use crate::members::{Advertising, Members};
-use crate::message::VipAdvertisement;
-use crate::time::Time;
+use crate::model::{Time, VipAdvertisement, VipId};
 
 /// What decides between two nodes, in this order. Each node advertises its own rank, so all nodes
 /// have the same order.

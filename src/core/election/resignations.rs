@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use crate::ids::MemberId;
 use crate::members::Members;
-use crate::message::Resignation;
-use crate::time::Time;
+use crate::model::{MemberId, Resignation, Time};
 
 /// Time from the first attempt to the second. It doubles with each further attempt.
 const FIRST_RETRY: Duration = Duration::from_millis(10);
@@ -98,7 +96,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::VipId;
+    use crate::model::VipId;
 
     const PEER: MemberId = MemberId(2);
     const RESIGNATION: Resignation = Resignation {

@@ -6,13 +6,9 @@ use std::time::Duration;
 
 use super::quorum::Quorum;
 use super::rank::{Rank, holder};
-use crate::ids::{MemberId, VipId};
 use crate::members::{Advertising, Members, suspect_after};
-use crate::message::Mac;
-use crate::settings::ProbeMethod;
-use crate::time::Time;
-use crate::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
-use crate::transition::{Cause, VipState};
+use crate::model::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
+use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 
 /// The cluster at one moment, as the election of one VIP sees it.
 #[derive(Clone)]

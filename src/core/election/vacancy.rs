@@ -9,12 +9,8 @@ use std::time::Duration;
 
 use super::situation::Situation;
 use crate::guard::ProbeTarget;
-use crate::ids::MemberId;
-use crate::message::{ADDRESS_OWNER, Mac};
-use crate::settings::ProbeMethod;
-use crate::time::Time;
-use crate::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
-use crate::transition::{Cause, Phases, VipState};
+use crate::model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
+use crate::model::{ADDRESS_OWNER, Cause, Mac, MemberId, Phases, ProbeMethod, Time, VipState};
 
 /// The probes that safety needs (R4). The guard sends the third one after it has read the replies
 /// to the other two.

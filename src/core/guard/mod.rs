@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
-use crate::{Mac, Resignation, Time, VipId};
+use crate::model::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
+use crate::model::{Mac, Resignation, Time, VipId};
 
 use self::vip::Hold;
 
@@ -907,7 +907,7 @@ mod tests {
     #[test]
     fn a_holder_waits_for_the_rules_of_a_new_ring_before_it_announces_the_vip() {
         let now = Time::ZERO;
-        let mut guard = Guard::new(vec![vip(0)], crate::timing::SLOWEST, now);
+        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
         let mut actions_after = |orders: &[VipOrder]| -> Vec<Action> {
             let orders = orders.iter().map(|order| (VipId(0), *order));
             guard.handle(Event::Orders(orders.collect()), now);
@@ -941,7 +941,7 @@ mod tests {
     fn the_replies_are_read_before_the_first_probe_and_long_before_they_can_fill_the_socket() {
         let mut guard = Guard::new(
             (0..500).map(vip).collect(),
-            crate::timing::SLOWEST,
+            crate::model::timing::SLOWEST,
             Time::ZERO,
         );
         let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::ring::Ring;
-use crate::{LinkState, Mac, Time, VipId};
+use crate::model::{LinkState, Mac, Time, VipId};
 
 /// The settings of one VIP for a guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

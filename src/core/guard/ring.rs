@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Mac;
+use crate::model::Mac;
 
 /// The number of buckets into which the holder sorts connections. It is prime, and gives each of 64
 /// nodes seven or eight.

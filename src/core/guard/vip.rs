@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::protocol::{GuardVip, Inherited, InheritedHold, VipReport};
 use super::ring::Ring;
-use crate::timing::FENCE_MARGIN;
-use crate::{Mac, Time};
+use crate::model::timing::FENCE_MARGIN;
+use crate::model::{Mac, Time};
 
 /// How long packets for a VIP can arrive after it has left this node.
 const LATE_PACKETS: Duration = Duration::from_secs(2);

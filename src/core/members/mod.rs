@@ -29,14 +29,13 @@ use std::time::Duration;
 pub use self::state::MemberState;
 pub use self::views::Views;
 
-pub(super) use self::loss::Losses;
+pub(crate) use self::loss::Losses;
 
 use self::loss::MAX_LOSS;
-use super::election::quorum::Voters;
-use super::ids::{MemberId, VipId};
-use super::message::{Advertisement, Holder, Incarnation, LastSeen, Mac, VipAdvertisement};
-use super::time::Time;
-use super::transition::{Verdict, VipState};
+use crate::model::{
+    Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, Time, Verdict, VipAdvertisement,
+    VipId, VipState, Voters,
+};
 
 /// A member is suspect after this many half intervals of silence.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
@@ -69,7 +68,7 @@ pub struct Members {
 }
 
 /// What has changed since a member's previous advertisement, apart from the ages.
-pub(super) enum News {
+pub(crate) enum News {
     /// Only the entries of these VIPs. Usually there are none.
     Vips(Vec<VipId>),
     /// The member itself, or its list of VIPs.
@@ -131,7 +130,7 @@ pub struct Member {
 impl Members {
     /// Stores an advertisement, and returns what is new in it. `None` if a newer one was stored
     /// before.
-    pub(super) fn record_advertisement(
+    pub(crate) fn record_advertisement(
         &mut self,
         id: MemberId,
         address: IpAddr,
@@ -217,13 +216,13 @@ impl Members {
 
     /// The measurements of packet loss, for a new daemon. Without them it would need more probes
     /// than other nodes.
-    pub(super) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
+    pub(crate) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
             .collect()
     }
 
-    pub(super) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
+    pub(crate) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
         for (id, member) in &mut self.list {
             member.losses = saved.get(id).copied().unwrap_or(member.losses);
         }
@@ -280,7 +279,7 @@ impl Members {
     }
 
     /// Whether a member may be in the ring of a VIP, apart from a holder.
-    pub(super) fn has_ring(&self, vip: VipId) -> bool {
+    pub(crate) fn has_ring(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_ring)
@@ -294,7 +293,7 @@ impl Members {
     }
 
     /// Frees the memory for a VIP that a reload has removed.
-    pub(super) fn forget_resignations(&mut self, vip: VipId) {
+    pub(crate) fn forget_resignations(&mut self, vip: VipId) {
         for (_, member) in &mut self.list {
             member.resigned.remove(&vip);
         }
@@ -366,13 +365,13 @@ impl Members {
     }
 
     /// The [responsive](Member::is_responsive) members, in the order of their ids.
-    pub(super) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
+    pub(crate) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
         self.iter()
             .filter(move |(_, member)| member.is_responsive(now))
     }
 
     /// How many members are candidates for a VIP or hold one, by their last advertisements.
-    pub(super) fn count_ready(&self) -> usize {
+    pub(crate) fn count_ready(&self) -> usize {
         let is_ready = |member: &&Member| {
             member
                 .advertisement
@@ -395,7 +394,7 @@ impl Members {
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
-    pub(super) fn advertising(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn advertising(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
         // Members with the same configuration have the VIP at the same position.
         let mut position = 0;
         self.iter().filter_map(move |(id, member)| {
@@ -410,7 +409,7 @@ impl Members {
     }
 
     /// The members whose last advertisement says that they hold a VIP, also dead ones.
-    pub(super) fn holders(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn holders(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
         let positions = self
             .summaries
             .get(&vip)
@@ -430,7 +429,7 @@ impl Members {
     }
 
     /// A machine on the VIP's network that an alive holder or candidate reaches.
-    pub(super) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
+    pub(crate) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
         self.summaries
             .get(&vip)
             .filter(|summary| summary.has_neighbour)?;
@@ -439,7 +438,7 @@ impl Members {
     }
 
     /// Whether any member's last advertisement says that its path checks of the VIP fail.
-    pub(super) fn has_failed_path(&self, vip: VipId) -> bool {
+    pub(crate) fn has_failed_path(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_failed_path)
@@ -447,7 +446,7 @@ impl Members {
 
     /// The result of the members' path checks of a hold: `Up` if one of them succeeds, else `Down`
     /// if one fails.
-    pub(super) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
+    pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
         let has = |verdict| {
             self.advertising(vip).any(|(_, member, vip)| {
                 (vip.path, vip.reported_holder) == (verdict, Some(holder))
@@ -463,7 +462,7 @@ impl Members {
 
     /// Until when the members' reports show a holder other than `me`: until it would be suspect for
     /// the member that has last received it.
-    pub(super) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
+    pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
         let ends = self.advertising(vip).filter_map(|(_, member, advertised)| {
             let Holder { member: id, term } = advertised.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
@@ -499,7 +498,7 @@ impl Members {
     }
 
     /// The members that are starting, late ones included. Their guards may have resigned for them.
-    pub(super) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
         self.advertising(vip).filter(move |(_, member, vip)| {
             vip.starting && now < member.dead_at() && !member.advertisement.leaving
         })
@@ -526,7 +525,7 @@ impl Members {
 
     /// The alive members that exchange advertisements with a member in both directions, by their
     /// latest reports.
-    pub(super) fn connected_to(
+    pub(crate) fn connected_to(
         &self,
         id: MemberId,
         member: &Member,
@@ -539,7 +538,7 @@ impl Members {
 
     /// The members that are alive or suspect, and had received `me` within `time` when they last
     /// advertised. Advertisements from before `since` don't count.
-    pub(super) fn receivers_of(
+    pub(crate) fn receivers_of(
         &self,
         me: MemberId,
         time: Duration,
@@ -670,7 +669,7 @@ impl Member {
     }
 
     /// Whether the member's guard has resigned in its name since its last advertisement.
-    pub(super) fn is_confirmed_dead(&self) -> bool {
+    pub(crate) fn is_confirmed_dead(&self) -> bool {
         self.confirmed_dead
     }
 
@@ -685,7 +684,7 @@ impl Member {
     }
 
     /// Whether the member runs, and has advertised within four of its intervals.
-    pub(super) fn is_responsive(&self, now: Time) -> bool {
+    pub(crate) fn is_responsive(&self, now: Time) -> bool {
         now < self.unresponsive_at && !self.confirmed_dead && !self.advertisement.leaving
     }
 
@@ -696,7 +695,7 @@ impl Member {
     }
 
     /// When the member becomes suspect, unresponsive and dead if it stays silent.
-    pub(super) fn timeouts(&self) -> [Time; 3] {
+    pub(crate) fn timeouts(&self) -> [Time; 3] {
         [self.suspect_at, self.unresponsive_at, self.dead_at()]
     }
 

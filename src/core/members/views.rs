@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::MemberId;
-use crate::transition::Verdict;
+use crate::model::{MemberId, Verdict};
 
 /// The verdicts of all members on one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -11,18 +11,15 @@ use super::path::Path;
 use super::priority::{Candidacy, Contribution};
 use super::reach::{Comparison, Reach};
 use crate::election::{self, Own, Rank};
-use crate::event::{LinkState, Output};
+use crate::event::Output;
 use crate::guard::count_recent;
-use crate::ids::{MemberId, VipId, hash};
 use crate::members::MemberState;
-use crate::message::{ADDRESS_OWNER, Holder, Mac};
+use crate::model::{
+    ADDRESS_OWNER, AdminState, Cause, Holder, LinkState, Mac, MemberId, Placement, Reason, Time,
+    Tracked, VipId, VipSettings, VipState, hash,
+};
 use crate::node::Context;
-use crate::overrides::AdminState;
-use crate::reason::Reason;
 use crate::services::Services;
-use crate::settings::{Placement, Tracked, VipSettings};
-use crate::time::Time;
-use crate::transition::{Cause, VipState};
 
 /// The priority of a node that can have only some of the addresses.
 const LOWEST_PRIORITY: u8 = 1;

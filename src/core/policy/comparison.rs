@@ -17,11 +17,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::members::Advertising;
-use crate::message::Abilities;
+use crate::model::{Abilities, Reason, VipSettings, VipState};
 use crate::node::Context;
-use crate::reason::Reason;
-use crate::settings::VipSettings;
-use crate::transition::VipState;
 
 /// How far apart two nodes can notice a fault that they share, or its end. A shorter difference has
 /// no effect, except on preemption.

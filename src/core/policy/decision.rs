@@ -6,12 +6,11 @@ use std::time::Duration;
 use super::candidate::Candidate;
 use super::comparison::{Counts, Measured};
 use crate::election::Rank;
-use crate::ids::MemberId;
 use crate::members::Advertising;
-use crate::message::{ADDRESS_OWNER, Holder, Objection, VipAdvertisement};
+use crate::model::{
+    ADDRESS_OWNER, Cause, Holder, MemberId, Objection, Reason, VipAdvertisement, VipState,
+};
 use crate::node::Context;
-use crate::reason::Reason;
-use crate::transition::{Cause, VipState};
 
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

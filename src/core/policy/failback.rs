@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MemberId;
-use crate::time::Time;
+use crate::model::{MemberId, Time};
 
 /// Failbacks without a delay.
 const UNDAMPED: u32 = 3;

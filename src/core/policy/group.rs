@@ -12,8 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::candidate::{Candidate, Group};
-use crate::event::LinkState;
-use crate::ids::{MemberId, VipId};
+use crate::model::{LinkState, MemberId, VipId};
 use crate::node::Context;
 
 /// Gives each VIP of a group the state of that group. Each VIP comes with its holder.

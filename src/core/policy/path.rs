@@ -19,12 +19,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::guard::count_recent;
-use crate::ids::VipId;
-use crate::message::{Abilities, Holder, PathFailure};
+use crate::model::{Abilities, Holder, PathFailure, Time, Verdict, VipId, VipSettings};
 use crate::node::Context;
-use crate::settings::VipSettings;
-use crate::time::Time;
-use crate::transition::Verdict;
 
 /// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's
 /// ports again.

@@ -7,10 +7,9 @@
 
 use super::candidate::{Candidate, position};
 use crate::election::Election;
-use crate::ids::{MemberId, VipId};
 use crate::members::Member;
+use crate::model::{MemberId, VipId, VipState};
 use crate::node::Context;
-use crate::transition::VipState;
 
 /// A spread VIP on this node.
 type Spread<'a> = (&'a Candidate, &'a Election);

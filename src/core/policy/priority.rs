@@ -5,9 +5,8 @@
 //! itself isn't clamped: a node with base 100 and two failed weights of -80 has priority 1, and
 //! priority 20 when one of them recovers.
 
-use crate::message::ADDRESS_OWNER;
+use crate::model::{ADDRESS_OWNER, Weight};
 use crate::services::CheckResult;
-use crate::settings::Weight;
 
 /// This node's part in the election of a VIP's holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

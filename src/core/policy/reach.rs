@@ -23,10 +23,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::event::Output;
+use crate::model::{ProbeMethod, Time, VipSettings};
 use crate::node::Context;
 use crate::services::{Loss, Service};
-use crate::settings::{ProbeMethod, VipSettings};
-use crate::time::Time;
 
 /// How long a node can need to receive another one's result, packet loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);

@@ -5,13 +5,12 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::endpoint::{Advice, Endpoint, ResolvedAddress};
-use crate::ids::{BackendId, MemberId};
+use super::endpoint::Endpoint;
 use crate::members::Views;
-use crate::overrides::AdminState;
-use crate::settings::{BackendAddress, BackendSettings};
-use crate::time::Time;
-use crate::transition::Verdict;
+use crate::model::{
+    AdminState, Advice, BackendAddress, BackendId, BackendSettings, MemberId, ResolvedAddress,
+    Time, Verdict, VerdictChange,
+};
 
 /// The state of one backend on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -29,15 +28,6 @@ pub struct Backend {
     /// The state and the weight that operators have set.
     admin: AdminState,
     weight: Option<u16>,
-}
-
-/// A change of a backend's verdict or of the use of its endpoints.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct VerdictChange {
-    /// The verdict before.
-    pub from: Verdict,
-    /// The verdict now. The same as before if only the use of an endpoint has changed.
-    pub to: Verdict,
 }
 
 /// What an operator override changes.

@@ -6,41 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Health;
-use crate::settings::{BackendAddress, BackendSettings};
-use crate::time::Time;
-use crate::transition::Verdict;
-
-/// An address that the lookup of a backend's name has found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ResolvedAddress {
-    /// The lowest number is the best. The others get connections only if no address with a better
-    /// one is reached (SRV priority, RFC 2782).
-    pub priority: u16,
-    /// The address.
-    pub address: SocketAddr,
-    /// The address's part of the backend's connections, relative to the other addresses (SRV
-    /// weight). At least 1.
-    pub share: u16,
-}
-
-/// The report of an endpoint's agent, which is a program beside the backend.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Advice {
-    /// The endpoint is down, also if its health checks succeed.
-    pub is_down: bool,
-    /// How much of its share of new connections the endpoint gets. 0 for none.
-    pub percent: u16,
-}
-
-impl Default for Advice {
-    fn default() -> Self {
-        Self {
-            is_down: false,
-            percent: 100,
-        }
-    }
-}
+use crate::model::{Advice, BackendAddress, BackendSettings, ResolvedAddress, Time, Verdict};
 
 /// One address of a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::transition::Verdict;
+use crate::model::Verdict;
 
 /// The health of one backend or check.
 ///

@@ -11,8 +11,8 @@ mod health;
 mod set;
 mod tally;
 
-pub use self::backend::{Backend, VerdictChange};
-pub use self::endpoint::{Advice, Endpoint, ResolvedAddress};
+pub use self::backend::Backend;
+pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
 pub(crate) use self::set::Services;
 
@@ -24,11 +24,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::tally::Tally;
-use super::ids::{BackendId, MemberId, ServiceId};
-use super::overrides::AdminState;
-use super::settings::ServiceSettings;
-use super::time::Time;
-use super::transition::Verdict;
+use crate::model::{
+    AdminState, BackendId, MemberId, ServiceId, ServiceSettings, Time, Verdict, VerdictChange,
+};
 
 /// The state of one service on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -303,7 +301,7 @@ mod tests {
 
     use super::backend::AdminChange;
     use super::*;
-    use crate::settings::{BackendAddress, BackendSettings};
+    use crate::model::{BackendAddress, BackendSettings};
 
     const ME: MemberId = MemberId(1);
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);

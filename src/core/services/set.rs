@@ -8,13 +8,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{Advice, Backend, CheckResult, Health, ResolvedAddress, Service, VerdictChange};
+use super::{Backend, CheckResult, Health, Service};
 use crate::event::{Effects, Output};
-use crate::ids::{BackendId, CheckId, MemberId, ServiceId};
-use crate::overrides::Overrides;
-use crate::settings::{CheckSettings, Settings, Tracked, VipSettings};
-use crate::time::Time;
-use crate::transition::Verdict;
+use crate::model::{
+    Advice, BackendId, CheckId, CheckSettings, MemberId, Overrides, ResolvedAddress, ServiceId,
+    Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+};
 
 /// The services and the checks of this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -1,8 +1,7 @@
 //! The numbers of a service's backends in each state. With them, a decision reads no backend.
 
 use super::Backend;
-use crate::overrides::AdminState;
-use crate::transition::Verdict;
+use crate::model::{AdminState, Verdict};
 
 /// How many backends are in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -16,9 +16,7 @@ use crate::election::quorum::{Intent, NO_TERM, Quorum};
 use crate::election::{Action, Election, Situation};
 use crate::event::Output;
 use crate::guard::{VipOrder, VipReport};
-use crate::ids::VipId;
-use crate::time::Time;
-use crate::transition::{Cause, VipState};
+use crate::model::{Cause, Time, VipId, VipState};
 
 /// The added addresses of one VIP, until they are part of it.
 #[derive(Debug, Clone)]

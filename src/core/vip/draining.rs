@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use crate::event::Output;
 use crate::guard::Reset;
-use crate::ids::{MemberId, ServiceId};
+use crate::model::timing::ARP_CONVERGENCE;
+use crate::model::{
+    AdminState, Cause, MemberId, ServiceId, ServiceSettings, Time, Tracked, Verdict, VipSettings,
+    Weight,
+};
 use crate::node::Context;
-use crate::overrides::AdminState;
 use crate::policy::Contribution;
 use crate::services::{Backend, Service};
-use crate::settings::{ServiceSettings, Tracked, VipSettings, Weight};
-use crate::time::Time;
-use crate::timing::ARP_CONVERGENCE;
-use crate::transition::{Cause, Verdict};
 
 /// The time between two counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,18 +22,16 @@ use self::draining::{Draining, are_programs_over};
 use self::ring::{Membership, Role};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Action, Election, SavedElection, Situation};
-use crate::event::{Claimant, LinkState, Output};
+use crate::event::{Claimant, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
-use crate::ids::{MemberId, VipId};
 use crate::members::suspect_after;
-use crate::message::{Holder, Mac, Message, Objection, PathFailure, Resignation, VipAdvertisement};
+use crate::model::timing::LONGEST_SLEEP;
+use crate::model::{
+    Cause, Holder, LinkState, Mac, MemberId, Message, Objection, PathFailure, Reason, Resignation,
+    Time, VipAdvertisement, VipId, VipSettings, VipState,
+};
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
-use crate::reason::Reason;
-use crate::round::LONGEST_SLEEP;
-use crate::settings::VipSettings;
-use crate::time::Time;
-use crate::transition::{Cause, VipState};
 
 /// Each VIP is decided at least this often. One move has no deadline, and can be this late: that
 /// after failed path checks, if no successor was ready at first.
@@ -42,12 +40,12 @@ const LONGEST_REST: Duration = Duration::from_secs(1);
 /// One VIP on this node.
 #[derive(Debug, Clone)]
 pub struct VipInstance {
-    pub(super) candidate: Candidate,
-    pub(super) election: Election,
+    pub(crate) candidate: Candidate,
+    pub(crate) election: Election,
     /// The addresses that the election is about: those of the settings, without the addition.
     addresses: Arc<[IpAddr]>,
-    pub(super) addition: Option<Addition>,
-    pub(super) membership: Membership,
+    pub(crate) addition: Option<Addition>,
+    pub(crate) membership: Membership,
     /// Clients may be connected through this node, although it doesn't hold the VIP.
     draining: Option<Draining>,
     /// When and why this node has released the VIP, until it holds it again.
@@ -59,22 +57,22 @@ pub struct VipInstance {
     /// Why this holder keeps the VIP from a node that asks for it.
     objection: Option<Objection>,
     /// An operator gives the VIP to the next machine that announces its address.
-    pub(super) is_offered: bool,
+    pub(crate) is_offered: bool,
     /// The holder has to announce the VIP; `true` also restarts a series that has just begun.
     announcement: Option<bool>,
     /// When the holder defends the address against a silent member.
     defends_at: Option<Time>,
     /// Actions for the driver. The core takes them after each call.
-    pub(super) outputs: Vec<Output>,
+    pub(crate) outputs: Vec<Output>,
     /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends
     /// it.
-    pub(super) resignation: Option<Resignation>,
+    pub(crate) resignation: Option<Resignation>,
 }
 
 /// What a new daemon needs to continue with a VIP without a transition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct SavedVip {
+pub(crate) struct SavedVip {
     election: SavedElection,
     addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
@@ -84,7 +82,7 @@ pub(super) struct SavedVip {
 }
 
 impl SavedVip {
-    pub(super) fn term(&self) -> u32 {
+    pub(crate) fn term(&self) -> u32 {
         self.election.term
     }
 }
@@ -92,7 +90,7 @@ impl SavedVip {
 /// Decisions and events.
 impl VipInstance {
     /// A VIP whose first hold on this node has a term above `last_term`.
-    pub(super) fn new(settings: VipSettings, last_term: u32) -> Self {
+    pub(crate) fn new(settings: VipSettings, last_term: u32) -> Self {
         Self {
             addresses: settings.addresses.as_slice().into(),
             addition: None,
@@ -113,7 +111,7 @@ impl VipInstance {
     }
 
     /// The state for a new daemon, right after the hold was renewed.
-    pub(super) fn save(&self, context: &Context<'_>) -> SavedVip {
+    pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.situation(context)),
             addresses: Some(self.addresses.to_vec()),
@@ -124,7 +122,7 @@ impl VipInstance {
         }
     }
 
-    pub(super) fn restore(&mut self, saved: SavedVip, now: Time) {
+    pub(crate) fn restore(&mut self, saved: SavedVip, now: Time) {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
@@ -137,7 +135,7 @@ impl VipInstance {
     }
 
     /// Applies new settings. Returns whether the guard needs other addresses.
-    pub(super) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
+    pub(crate) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
         let has_changed = settings.addresses != self.settings().addresses;
         self.candidate.reload(settings);
         if has_changed {
@@ -181,7 +179,7 @@ impl VipInstance {
     }
 
     /// Handles a report of the guard about the added addresses.
-    pub(super) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
+    pub(crate) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
         let situation = self.situation(context);
         if let Some(addition) = &mut self.addition {
             addition.record(report, &situation, &mut self.outputs);
@@ -189,7 +187,7 @@ impl VipInstance {
     }
 
     /// Requests the votes that the elections need, and returns the others.
-    pub(super) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
+    pub(crate) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
         let id = self.id();
         let intent = self.election.intent();
         let term = self
@@ -201,7 +199,7 @@ impl VipInstance {
         }
     }
 
-    pub(super) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
+    pub(crate) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
         let Context {
             now,
             me,
@@ -229,7 +227,7 @@ impl VipInstance {
 
     /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so
     /// that equal nodes hold equally many.
-    pub(super) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
+    pub(crate) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
         let term = self.is_holding().then_some(self.term());
         self.outputs
             .extend(self.candidate.update(self.state(), term, context));
@@ -277,7 +275,7 @@ impl VipInstance {
     }
 
     /// Runs a step of the election, and carries out what it asks for.
-    pub(super) fn in_election<T>(
+    pub(crate) fn in_election<T>(
         &mut self,
         context: &Context<'_>,
         step: impl FnOnce(&mut Election, &Situation<'_>) -> T,
@@ -415,7 +413,7 @@ impl VipInstance {
     }
 
     /// The guard has removed the addresses after an order.
-    pub(super) fn released(&mut self, context: &Context<'_>) {
+    pub(crate) fn released(&mut self, context: &Context<'_>) {
         // During an acquisition this is the answer to an earlier order.
         if !self.election.is_acquiring() {
             self.hold_lost(Cause::GuardLost, context);
@@ -423,7 +421,7 @@ impl VipInstance {
     }
 
     /// The guard doesn't have the addresses any more, or could not add them.
-    pub(super) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
+    pub(crate) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
         // The reason of the loss may have arrived since the last decision.
         self.candidate.update_obstacle(context);
@@ -434,7 +432,7 @@ impl VipInstance {
 
     /// The guard has sent the probe that was requested at `requested_at`. The machines `senders`
     /// have just probed the address themselves.
-    pub(super) fn address_probed(
+    pub(crate) fn address_probed(
         &mut self,
         requested_at: Time,
         senders: &[Mac],
@@ -456,7 +454,7 @@ impl VipInstance {
     }
 
     /// Another machine has answered a probe for the address, or has announced it.
-    pub(super) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
+    pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.in_election(context, |election, situation| {
             election.address_answered(mac, by_ip, situation);
         });
@@ -494,25 +492,25 @@ impl VipInstance {
 
     /// Clients may send to another machine. If this node holds the VIP after the next decision, it
     /// announces that.
-    pub(super) fn announce(&mut self, restart: bool) {
+    pub(crate) fn announce(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
-    pub(super) fn record_count(&mut self, connections: u64) {
+    pub(crate) fn record_count(&mut self, connections: u64) {
         self.draining
             .iter_mut()
             .for_each(|draining| draining.record_count(connections));
     }
 
     /// The kernel doesn't allow the VIP to drain.
-    pub(super) fn end_draining(&mut self) {
+    pub(crate) fn end_draining(&mut self) {
         self.draining = None;
     }
 }
 
 /// What the core, the driver and the status read.
 impl VipInstance {
-    pub(super) fn settings(&self) -> &VipSettings {
+    pub(crate) fn settings(&self) -> &VipSettings {
         &self.candidate.settings
     }
 
@@ -539,7 +537,7 @@ impl VipInstance {
     }
 
     /// Whether the guard has no order to add or remove addresses that it has not answered.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let mut additions = self.addition.iter();
         self.election.is_at_rest() && additions.all(|addition| addition.election.is_at_rest())
     }
@@ -576,12 +574,12 @@ impl VipInstance {
     }
 
     /// Whether this node holds the VIP and isn't releasing it.
-    pub(super) fn is_holding(&self) -> bool {
+    pub(crate) fn is_holding(&self) -> bool {
         self.election.hold().is_some()
     }
 
     /// The holder, also this node, if one is known that may be alive.
-    pub(super) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
+    pub(crate) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
         self.election.holder(&self.situation(context))
     }
 
@@ -673,14 +671,14 @@ impl VipInstance {
 
     /// Whether no other node waits for this node's advertisements: it neither holds nor claims the
     /// VIP. A ring of all nodes needs to know soon that one of them is dead.
-    pub(super) fn is_passive(&self) -> bool {
+    pub(crate) fn is_passive(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_attempting()
             && !(self.settings().is_all_active && self.is_draining())
     }
 
     /// This node's part of an advertisement.
-    pub(super) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
+    pub(crate) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
         let holder = election::holder(context.members, self.id(), context.now);
@@ -717,7 +715,7 @@ impl VipInstance {
     }
 
     /// The parts of an advertisement that the other nodes have to receive at once when they change.
-    pub(super) fn advertised_summary(&self) -> impl PartialEq + use<> {
+    pub(crate) fn advertised_summary(&self) -> impl PartialEq + use<> {
         let Self {
             candidate,
             election,
@@ -746,7 +744,7 @@ impl VipInstance {
 
     /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now`
     /// if the state isn't stable.
-    pub(super) fn rests_until(&self, context: &Context<'_>) -> Time {
+    pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
             && self.objection.is_none()
@@ -764,7 +762,7 @@ impl VipInstance {
     }
 
     /// When [`VipInstance::update`] is due even if nothing happens.
-    pub(super) fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         [
             self.election.deadline(),
             self.addition

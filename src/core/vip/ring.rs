@@ -25,12 +25,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Output;
 use crate::guard::{Ring, Shares, VipOrder};
-use crate::ids::{MemberId, VipId};
-use crate::message::{Mac, VipAdvertisement};
+use crate::model::timing::HOLD_RENEWAL;
+use crate::model::{Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
 use crate::node::Context;
-use crate::settings::VipSettings;
-use crate::time::Time;
-use crate::timing::HOLD_RENEWAL;
 
 /// After this many of its intervals of silence, the others doubt that a member is alive.
 const DOUBT_INTERVALS: u32 = 2;

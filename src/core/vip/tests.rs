@@ -3,12 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use crate::event::{Input, Output};
 use crate::guard::VipOrder;
-use crate::{
-    Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId,
-    MemberState, Message, Output, PreemptPolicy, ProbeMethod, Resignation, Settings, Time,
-    VipAdvertisement, VipId, VipSettings, VipState, ideal_answer,
+use crate::ideal_answer;
+use crate::model::{
+    Advertisement, Cause, Incarnation, LastSeen, LinkState, Mac, MemberId, Message, PreemptPolicy,
+    ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
 };
+use crate::{Core, MemberState};
 
 const VIP: VipId = VipId(1);
 const INTERVAL: Duration = Duration::from_millis(100);

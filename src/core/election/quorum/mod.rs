@@ -27,15 +27,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::voters::{ChangeError, KnownLists, Voters};
+pub use self::voters::{ChangeError, KnownLists};
 
 use self::voters::OwnLists;
 use self::votes::{Vote, Votes};
-use crate::ids::{MemberId, VipId};
 use crate::members::Members;
-use crate::message::{Grant, Incarnation, RequestedAddress, VoteRequest};
-use crate::time::Time;
-use crate::timing::{Timing, grant_for_holder};
+use crate::model::timing::{Timing, grant_for_holder};
+use crate::model::{
+    Grant, Incarnation, MemberId, RequestedAddress, Time, VipId, VoteRequest, Voters,
+};
 
 /// The time until a request without a majority's answer is repeated. It doubles up to the second
 /// value.

@@ -10,43 +10,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MemberId;
-use crate::time::Time;
-
-/// The nodes of `[cluster.nodes]` in one node's configuration, in the order of their ids.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Voters(Vec<MemberId>);
-
-impl FromIterator<MemberId> for Voters {
-    fn from_iter<I: IntoIterator<Item = MemberId>>(nodes: I) -> Self {
-        let mut nodes = Vec::from_iter(nodes);
-        nodes.sort_unstable();
-        nodes.dedup();
-        Self(nodes)
-    }
-}
+use crate::model::{MemberId, Time, Voters};
 
 impl Voters {
-    /// The voters.
-    pub fn ids(&self) -> &[MemberId] {
-        &self.0
-    }
-
-    /// Whether a node is a voter.
-    pub fn contains(&self, node: MemberId) -> bool {
-        self.0.binary_search(&node).is_ok()
-    }
-
-    /// How many voters are a majority.
-    pub fn needed(&self) -> usize {
-        self.0.len() / 2 + 1
-    }
-
     /// Whether the lists differ by one node at most. Only then do their nodes vote for each other
     /// (R19).
     pub fn is_compatible(&self, other: &Self) -> bool {
         let count_missing =
-            |from: &Self, of: &Self| of.0.iter().filter(|id| !from.contains(**id)).count();
+            |from: &Self, of: &Self| of.ids().iter().filter(|id| !from.contains(**id)).count();
         self == other || count_missing(self, other) + count_missing(other, self) <= 1
     }
 
@@ -143,7 +114,7 @@ impl KnownLists {
             list.is_some_and(|list| [&self.own, new].contains(&list))
         };
         let (up_to_date, lagging): (Vec<_>, Vec<_>) =
-            self.own.0.iter().copied().partition(is_up_to_date);
+            self.own.ids().iter().copied().partition(is_up_to_date);
         if *new == self.own || up_to_date.len() >= self.own.needed() {
             Ok(())
         } else {

@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Intent, Voters};
-use crate::ids::{MemberId, VipId};
-use crate::message::Incarnation;
-use crate::time::Time;
+use super::Intent;
+use crate::model::{Incarnation, MemberId, Time, VipId, Voters};
 
 /// The promise and the grants for one address.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -15,28 +15,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use super::{Member, Members, Time, VipState};
+use crate::event::Transfers;
+use crate::members::{Member, Members};
+use crate::model::{Time, VipState};
 
 /// Transfers without progress for this long are given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of the transfers of connections between this node and the others, by their addresses.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transfers {
-    /// The nodes whose connections have arrived.
-    pub received: BTreeSet<IpAddr>,
-    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set
-    /// again.
-    pub confirmed: BTreeSet<IpAddr>,
-    /// Increases while a transfer makes progress.
-    pub progress: u64,
-}
-
 /// The waits for transfers.
 #[derive(Debug, Clone, Default)]
-pub(super) struct TransferWait {
+pub(crate) struct TransferWait {
     /// `None` without a service that the kernel forwards.
     transfers: Option<Transfers>,
     /// The members with an incomplete transfer in either direction.
@@ -49,7 +37,7 @@ pub(super) struct TransferWait {
 }
 
 impl TransferWait {
-    pub(super) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
+    pub(crate) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
         let progress =
             |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
         if progress(&transfers) != progress(&self.transfers) {
@@ -58,7 +46,7 @@ impl TransferWait {
         self.transfers = transfers;
     }
 
-    pub(super) fn update(&mut self, members: &Members, now: Time) {
+    pub(crate) fn update(&mut self, members: &Members, now: Time) {
         let Some(Transfers {
             received,
             confirmed,
@@ -84,7 +72,7 @@ impl TransferWait {
     }
 
     /// Whether this node still waits for the connections of a holder.
-    pub(super) fn is_receiving(&self, members: &Members, now: Time) -> bool {
+    pub(crate) fn is_receiving(&self, members: &Members, now: Time) -> bool {
         let Some(transfers) = &self.transfers else {
             return false;
         };
@@ -99,7 +87,7 @@ impl TransferWait {
     }
 
     /// Whether a member still has to confirm this node's connections.
-    pub(super) fn is_sending_to(&self, member: &Member) -> bool {
+    pub(crate) fn is_sending_to(&self, member: &Member) -> bool {
         self.transfers
             .as_ref()
             .is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))

@@ -18,9 +18,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::time::Time;
-use super::timing::Timing;
-use super::transition::Cause;
+use crate::model::timing::Timing;
+use crate::model::{Cause, Time};
 
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are
 /// longer.
@@ -34,7 +33,7 @@ const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 /// The readiness of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Readiness {
+pub(crate) struct Readiness {
     /// The number of configured peers. A settled membership stays settled when it changes.
     #[serde(skip)]
     expected_peers: usize,
@@ -65,31 +64,31 @@ pub(super) struct Readiness {
 
 /// The state from which readiness follows.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Facts {
+pub(crate) struct Facts {
     /// All services accept connections.
-    pub(super) listening: bool,
+    pub(crate) listening: bool,
     /// Every backend has been checked since the round started.
-    pub(super) round_complete: bool,
+    pub(crate) round_complete: bool,
     /// The connections of a holder have not arrived yet.
-    pub(super) is_receiving: bool,
+    pub(crate) is_receiving: bool,
     /// The number of peers that have been seen.
-    pub(super) peers_seen: usize,
+    pub(crate) peers_seen: usize,
     /// The number of peers that can hold a VIP.
-    pub(super) peers_ready: usize,
+    pub(crate) peers_ready: usize,
     /// Peers have been seen, and none of them is responsive.
-    pub(super) peers_gone: bool,
+    pub(crate) peers_gone: bool,
     /// All peers are gone, and at least one disappeared without resigning.
-    pub(super) peers_lost: bool,
+    pub(crate) peers_lost: bool,
     /// A backend is reached, or there are none.
-    pub(super) backends_reached: bool,
+    pub(crate) backends_reached: bool,
     /// A backend is down or ejected. Backends that operators have taken out of use don't count.
-    pub(super) backends_failed: bool,
+    pub(crate) backends_failed: bool,
 }
 
 impl Readiness {
     /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's
     /// state.
-    pub(super) fn new(
+    pub(crate) fn new(
         expected_peers: usize,
         timing: Timing,
         sync_timeout: Duration,
@@ -109,7 +108,7 @@ impl Readiness {
         readiness
     }
 
-    pub(super) fn reload(&mut self, expected_peers: usize, timing: Timing) {
+    pub(crate) fn reload(&mut self, expected_peers: usize, timing: Timing) {
         self.expected_peers = expected_peers;
         self.start_pause = SETTLE_TIME.max(timing.hang_timeout);
     }
@@ -121,13 +120,13 @@ impl Readiness {
     }
 
     /// Records that the cluster's state has arrived.
-    pub(super) fn set_synced(&mut self) {
+    pub(crate) fn set_synced(&mut self) {
         self.synced = true;
     }
 
     /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
     /// round of health checks.
-    pub(super) fn update(&mut self, facts: &Facts, now: Time) -> bool {
+    pub(crate) fn update(&mut self, facts: &Facts, now: Time) -> bool {
         // Without configured peers, any peer settles the membership, unless all that have been seen
         // are already gone.
         let all_seen = facts.peers_seen >= self.expected_peers.max(1);
@@ -167,7 +166,7 @@ impl Readiness {
     }
 
     /// Why this node may not hold VIPs; `None` if it may.
-    pub(super) fn obstacle(&self) -> Option<Cause> {
+    pub(crate) fn obstacle(&self) -> Option<Cause> {
         if self.isolated {
             Some(Cause::Isolated)
         } else if self.ready {
@@ -178,23 +177,23 @@ impl Readiness {
     }
 
     /// Whether this node has just started, and other nodes may still be starting together with it.
-    pub(super) fn has_just_started(&self, now: Time) -> bool {
+    pub(crate) fn has_just_started(&self, now: Time) -> bool {
         now < self.start_ends_at
     }
 
     /// Whether this node has just started, or will count as such when its network returns.
-    pub(super) fn is_starting(&self, now: Time) -> bool {
+    pub(crate) fn is_starting(&self, now: Time) -> bool {
         self.has_just_started(now) || self.isolated
     }
 
     /// Whether all peers are lost, and that happened at about this time.
-    pub(super) fn has_lost_peers_around(&self, time: Time) -> bool {
+    pub(crate) fn has_lost_peers_around(&self, time: Time) -> bool {
         self.peers_lost_at
             .is_some_and(|lost_at| have_common_cause(lost_at, time))
     }
 
     /// When the readiness may change without any other event.
-    pub(super) fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         let settles_at = (!self.settled).then_some(self.settles_at);
         let sync_ends_at = (!self.synced).then_some(self.sync_ends_at);
         settles_at.into_iter().chain(sync_ends_at).min()

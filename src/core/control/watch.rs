@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::Time;
 use crate::guard::count_recent;
+use crate::model::Time;
 
 /// The silence after which a process hangs, unless `hang_timeout` is longer.
 const SILENCE: Duration = Duration::from_secs(4);

@@ -6,8 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-use super::ids::VipId;
-use super::time::Time;
+use crate::model::{Time, VipId};
 
 /// One change of a VIP's state on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,7 +135,7 @@ pub enum Cause {
 
 impl Cause {
     /// Whether a node that releases a VIP for this reason still reaches its clients.
-    pub(super) const fn leaves_holder_working(self) -> bool {
+    pub(crate) const fn leaves_holder_working(self) -> bool {
         matches!(
             self,
             Self::Priority
@@ -151,7 +150,7 @@ impl Cause {
     }
 
     /// Whether the node has lost its network, which may only be a pause.
-    pub(super) const fn is_network_fault(self) -> bool {
+    pub(crate) const fn is_network_fault(self) -> bool {
         matches!(
             self,
             Self::LinkDown | Self::ClientsUnreachable | Self::Isolated
@@ -173,44 +172,4 @@ pub struct Phases {
     pub elect: Duration,
     /// From the decision until the kernel had the address.
     pub assign: Duration,
-}
-
-/// The result of a backend's health checks on one node.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    IntoStaticStr,
-    VariantArray,
-)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum Verdict {
-    /// There is no result yet.
-    #[default]
-    Unknown,
-    /// The first check succeeded, or the last `rise` checks did.
-    Up,
-    /// The first check failed, or the last `fall` checks did.
-    Down,
-}
-
-impl Verdict {
-    /// Whether the verdict is `Up`; `None` if it is unknown.
-    pub fn is_up(self) -> Option<bool> {
-        (self != Self::Unknown).then_some(self == Self::Up)
-    }
-
-    /// The name in status, logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }

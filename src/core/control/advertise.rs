@@ -10,14 +10,12 @@
 
 use std::time::Duration;
 
-use super::event::{Effects, Output};
-use super::guard::VipOrder;
-use super::message::{Advertisement, Incarnation};
-use super::node::NodeState;
-use super::time::Time;
-use super::timing::HOLD_RENEWAL;
-use super::transition::VipState;
-use super::vip::VipInstance;
+use crate::event::{Effects, Output};
+use crate::guard::VipOrder;
+use crate::model::timing::HOLD_RENEWAL;
+use crate::model::{Advertisement, Incarnation, Time, VipState};
+use crate::node::NodeState;
+use crate::vip::VipInstance;
 
 /// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
 /// interval.

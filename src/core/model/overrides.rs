@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-use super::ids::MemberId;
-use super::time::Time;
+use crate::model::{MemberId, Time};
 
 /// The maximum number of overrides. All of them have to fit into a node's gossip state with its
 /// other values, and a peer must not be able to fill the memory.

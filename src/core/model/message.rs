@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::election::quorum::Voters;
-use super::ids::{MemberId, PortId, VipId};
-use super::reason::Reason;
-use super::transition::{Cause, Verdict, VipState};
+use crate::model::{Cause, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters};
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
 pub(crate) const ADDRESS_OWNER: u8 = 255;

@@ -19,6 +19,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// A `preempt_delay` or the last connection of a VIP ends without an event. So the control loop
+/// wakes at least this often.
+pub(crate) const LONGEST_SLEEP: Duration = Duration::from_millis(100);
+
 /// The lower limit of `cluster.hang_timeout`.
 pub const SHORTEST_HANG_TIMEOUT: Duration = Duration::from_millis(100);
 /// The upper limit of `cluster.hang_timeout`.
@@ -43,16 +47,16 @@ pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
 /// The time after a move until all clients send to the new holder. Until then new connections can
 /// arrive at the old one.
-pub(super) const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
+pub(crate) const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
 /// The time between two probes while the address answers.
-pub(super) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
+pub(crate) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
 /// Of two holds, one is surely the older one if it began this much earlier (R9).
-pub(super) const SENIORITY: Duration = Duration::from_secs(1);
+pub(crate) const SENIORITY: Duration = Duration::from_secs(1);
 /// A holder releases the VIP this long before its grants expire, so that it can still send its
 /// resignation.
-pub(super) const GRANT_MARGIN: Duration = Duration::from_millis(20);
+pub(crate) const GRANT_MARGIN: Duration = Duration::from_millis(20);
 /// The usual wait for an answer of the guard, which comes within microseconds on an idle machine.
-pub(super) const GUARD_ANSWER: Duration = Duration::from_millis(200);
+pub(crate) const GUARD_ANSWER: Duration = Duration::from_millis(200);
 /// A hold of three intervals is not longer than this.
 const THREE_LONG_INTERVALS: Duration = Duration::from_millis(1400);
 /// The kernel counts a lease in whole seconds, and can end it this much too early or too late.
@@ -209,7 +213,7 @@ const _: () = {
 
 /// How long a holder counts on a grant of this length. The difference covers clocks whose speeds
 /// differ by 6 %, and a guard that wakes late.
-pub(super) const fn grant_for_holder(grant: Duration) -> Duration {
+pub(crate) const fn grant_for_holder(grant: Duration) -> Duration {
     let margin = fraction(grant, 1, 16).saturating_add(Duration::from_millis(10));
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
@@ -222,12 +226,12 @@ pub const fn claim_time(vips: usize) -> Duration {
 
 /// How long other nodes wait for such a claim (R3, R6). The difference covers the fence, and clocks
 /// whose rates differ by 6 %.
-pub(super) const fn claim_wait(vips: usize) -> Duration {
+pub(crate) const fn claim_wait(vips: usize) -> Duration {
     fraction(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
 /// The length of a slot (R2), in which the claim of a better node arrives.
-pub(super) const fn slot(vips: usize) -> Duration {
+pub(crate) const fn slot(vips: usize) -> Duration {
     max(Duration::from_millis(20), acquisition_time(vips))
 }
 

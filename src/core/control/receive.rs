@@ -5,16 +5,16 @@ use std::net::IpAddr;
 
 use super::Core;
 use super::advertise::may_beacon;
-use super::election;
-use super::event::{Claimant, Output};
-use super::ids::{BackendId, MemberId, ServiceId, VipId};
-use super::members::News;
-use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
-use super::node::NodeState;
-use super::services::Service;
-use super::time::Time;
-use super::transition::VipState;
-use super::vip::VipInstance;
+use crate::election;
+use crate::event::{Claimant, Output};
+use crate::members::News;
+use crate::model::{
+    Advertisement, BackendId, Grant, Incarnation, MemberId, Message, Resignation, ServiceId, Time,
+    VipId, VipState, VoteRequest,
+};
+use crate::node::NodeState;
+use crate::services::Service;
+use crate::vip::VipInstance;
 
 impl Core {
     pub(super) fn receive(

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::election::quorum::Voters;
-use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
-use super::timing::Timing;
+use crate::model::timing::Timing;
+use crate::model::{BackendId, CheckId, MemberId, ServiceId, VipId, Voters};
 
 /// The settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +49,7 @@ const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
 
 impl Settings {
     /// The times for the shortest advertisement interval of all VIPs.
-    pub(super) fn timing(&self) -> Timing {
+    pub(crate) fn timing(&self) -> Timing {
         let interval = self.vips.iter().map(|vip| vip.advertisement_interval).min();
         Timing {
             interval: interval.unwrap_or(INTERVAL_WITHOUT_VIPS),
@@ -109,7 +108,7 @@ pub struct BackendSettings {
     /// How long an address that is up again gets fewer connections. Zero if it gets its whole share
     /// at once.
     pub slow_start: Duration,
-    /// Whether [`Input::Advised`](super::Input::Advised) can follow.
+    /// Whether [`Input::Advised`](crate::Input::Advised) can follow.
     pub has_agent: bool,
 }
 
@@ -118,7 +117,7 @@ pub struct BackendSettings {
 pub enum BackendAddress {
     /// One address.
     Fixed(SocketAddr),
-    /// A name, whose addresses follow with [`Input::Resolved`](super::Input::Resolved).
+    /// A name, whose addresses follow with [`Input::Resolved`](crate::Input::Resolved).
     Name(String),
 }
 

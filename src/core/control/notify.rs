@@ -12,7 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::{Cause, Core, Time, Transition, VipId, VipInstance, VipState};
+use super::Core;
+use crate::model::{Cause, Time, Transition, VipId, VipState};
+use crate::vip::VipInstance;
 
 /// How long a command may continue after the next transition of its VIP.
 pub const OUTDATED_TIME: Duration = Duration::from_secs(2);

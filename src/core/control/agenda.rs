@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
-use super::round::LONGEST_SLEEP;
-use super::time::Time;
+use crate::model::Time;
+use crate::model::timing::LONGEST_SLEEP;
 
 /// After a change, each round decides the VIP for this time. One decision can lead to the next, for
 /// example in a group.

@@ -8,9 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::Core;
+use crate::event::Input;
 use crate::guard::{Inherited, InheritedHold, Report, VipOrder, VipReport};
-use crate::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
-use crate::{Cause, Core, Input, Time, VipId, VipInstance};
+use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
+use crate::model::{Cause, Time, VipId};
+use crate::vip::VipInstance;
 
 /// A new guard has at least this time for its first report.
 const START_TIMEOUT: Duration = Duration::from_millis(900);

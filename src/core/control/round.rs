@@ -12,13 +12,13 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::supervisor::{self, Supervisor};
-use crate::timing::ARP_CONVERGENCE;
-use crate::{Core, Input, Output, Time, VipInstance};
+use super::Core;
+use super::supervisor::{self, Supervisor};
+use crate::event::{Input, Output};
+use crate::model::Time;
+use crate::model::timing::{ARP_CONVERGENCE, LONGEST_SLEEP};
+use crate::vip::VipInstance;
 
-/// A `preempt_delay` or the last connection of a VIP ends without an event. So the loop wakes at
-/// least this often.
-pub(crate) const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 /// The process has paused if it wakes later than half an advertisement interval, but within these
 /// limits.
 const SHORTEST_PAUSE: RangeInclusive<Duration> =

@@ -1,22 +1,23 @@
 //! The state that all VIPs of a node share. Their state machines read it, and only the core changes
 //! it.
 
+mod readiness;
+mod transfers;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connections::TransferWait;
-use super::election::quorum::Quorum;
-use super::event::{Effects, Output};
-use super::ids::MemberId;
-use super::members::Members;
-use super::message::Resignation;
-use super::overrides::{AdminState, Overrides};
-use super::paths::Paths;
-use super::readiness::{Facts, Readiness};
-use super::services::Services;
-use super::settings::{Settings, VipSettings};
-use super::time::Time;
-use super::timing::Timing;
+pub(crate) use self::readiness::Readiness;
+
+use self::readiness::Facts;
+use self::transfers::TransferWait;
+use crate::election::quorum::Quorum;
+use crate::event::{Effects, Output};
+use crate::members::Members;
+use crate::model::timing::Timing;
+use crate::model::{AdminState, MemberId, Overrides, Resignation, Settings, Time, VipSettings};
+use crate::paths::Paths;
+use crate::services::Services;
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);

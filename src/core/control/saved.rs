@@ -11,16 +11,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Core;
-use super::election::Election;
-use super::election::quorum::{Quorum, SavedVotes};
-use super::event::{Input, Output};
-use super::ids::{MemberId, VipId};
-use super::members::Losses;
-use super::readiness::Readiness;
-use super::services::Services;
-use super::settings::Settings;
-use super::time::Time;
-use super::vip::SavedVip;
+use crate::election::Election;
+use crate::election::quorum::{Quorum, SavedVotes};
+use crate::event::{Input, Output};
+use crate::members::Losses;
+use crate::model::{MemberId, Settings, Time, VipId};
+use crate::node::Readiness;
+use crate::services::Services;
+use crate::vip::SavedVip;
 
 /// The state of a core, without members and overrides.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

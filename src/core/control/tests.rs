@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::*;
+use crate::model::*;
 
 const VIP: VipId = VipId(1);
 const WEB: ServiceId = ServiceId(1);

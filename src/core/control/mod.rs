@@ -1,0 +1,852 @@
+//! The control loop: [`Core`] records the inputs, and lets all other parts decide.
+
+mod advertise;
+mod agenda;
+mod ideal_guard;
+pub mod notify;
+mod path_plan;
+mod receive;
+pub mod round;
+mod saved;
+pub mod supervisor;
+pub mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::ideal_guard::ideal_answer;
+pub use self::saved::SavedState;
+
+use self::advertise::Advertiser;
+use self::agenda::Agenda;
+use self::path_plan::PathPlan;
+use crate::election::quorum::Quorum;
+use crate::election::{self, Election, Outbox};
+use crate::event::{Effects, Input, Output};
+use crate::guard::{GuardVip, Inherited, VipOrder};
+use crate::members::{Member, MemberState, Members};
+use crate::model::timing::Timing;
+use crate::model::{
+    Advertisement, BackendId, Cause, CheckId, LinkState, Mac, MemberId, Message, Overrides,
+    PathFailure, Placement, Reason, ServiceId, Settings, Time, VipAdvertisement, VipId, VipState,
+};
+use crate::node::{Context, NodeState};
+use crate::paths;
+use crate::policy::{self, Contribution, group, placement};
+use crate::services::{Backend, CheckResult, Health, Service};
+use crate::vip::VipInstance;
+
+/// The state of one node.
+#[derive(Debug, Clone)]
+pub struct Core {
+    node: NodeState,
+    /// In the configuration's order.
+    pub(crate) vips: Vec<VipInstance>,
+    vip_positions: BTreeMap<VipId, usize>,
+    /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
+    /// (R24 of `PROTOCOL.md`).
+    removed_term: u32,
+    /// When the overrides have to be applied: at once after a change, or when one of them expires.
+    apply_overrides_at: Option<Time>,
+    advertiser: Advertiser,
+    outbox: Outbox,
+    /// The members that get an advertisement of their own after the next decision.
+    awaiting_reply: BTreeSet<MemberId>,
+    /// Something was recorded since the last decision.
+    has_news: bool,
+    /// The addresses of a VIP have changed since the supervisor last looked.
+    needs_new_guard: bool,
+    decided_at: Time,
+    agenda: Agenda,
+    path_plan: PathPlan,
+    effects: Effects,
+}
+
+impl Core {
+    /// The state of a node that has just started.
+    pub fn new(settings: Settings, now: Time) -> Self {
+        let (node, vips) = NodeState::new(settings, now);
+        let mut agenda = Agenda::default();
+        agenda.reset(vips.len(), now);
+        Self {
+            vip_positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
+            vips: vips
+                .into_iter()
+                .map(|vip| VipInstance::new(vip, 0))
+                .collect(),
+            removed_term: 0,
+            apply_overrides_at: None,
+            advertiser: Advertiser::new(node.timing.interval, now),
+            outbox: Outbox::default(),
+            awaiting_reply: BTreeSet::new(),
+            has_news: false,
+            needs_new_guard: false,
+            decided_at: now,
+            agenda,
+            path_plan: PathPlan::default(),
+            effects: Effects::default(),
+            node,
+        }
+    }
+
+    /// Applies new settings. The node and its kind of quorum have to be the same, and other voters
+    /// have to pass [`check_change`](crate::KnownLists::check_change).
+    ///
+    /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
+    /// gone. Services, backends and checks keep their state by id. New priorities, weights and
+    /// preempt policies take effect with the next decision. The health of a backend with another
+    /// address is unknown until the next check, like that of a new one.
+    pub fn reload(&mut self, settings: Settings, now: Time) {
+        let mut before: BTreeMap<_, _> = self.vips.drain(..).map(|vip| (vip.id(), vip)).collect();
+        for settings in self.node.reload(settings, now) {
+            self.vips.push(match before.remove(&settings.id) {
+                Some(mut vip) => {
+                    self.needs_new_guard |= vip.reload(settings, now);
+                    vip
+                }
+                None => VipInstance::new(settings, self.removed_term),
+            });
+        }
+        self.vip_positions = self.vips.iter().map(VipInstance::id).zip(0..).collect();
+        self.agenda.reset(self.vips.len(), now);
+        for removed in before.into_values() {
+            self.removed_term = self.removed_term.max(removed.term());
+            self.node.members.forget_resignations(removed.id());
+            self.needs_new_guard = true;
+        }
+        self.retire_votes();
+        // There may be overrides for names that are new in this configuration.
+        self.apply_overrides_at = Some(Time::ZERO);
+        self.apply_overrides(now);
+        self.effects.publish_change();
+        self.effects.push(Output::PoolsChanged);
+        self.has_news = true;
+    }
+
+    /// Keeps the votes for the addresses that have left their VIPs, until a new guard has removed
+    /// them (R23).
+    fn retire_votes(&mut self) {
+        let of_vips = self.vips.iter().flat_map(|vip| {
+            let addresses = vip.settings().addresses.iter();
+            addresses.map(|address| (*address, vip.id()))
+        });
+        if let Some(quorum) = &mut self.node.quorum {
+            quorum.retire_other_addresses(&of_vips.collect());
+        }
+    }
+
+    /// Records an input, and decides. For a caller that has nothing else to read.
+    pub fn handle(&mut self, input: Input, now: Time) {
+        self.record(input, now);
+        self.decide(now);
+    }
+
+    /// Passes an input to the part that it concerns. Most consequences wait for
+    /// [`decide`](Self::decide). `now` never goes back.
+    pub fn record(&mut self, input: Input, now: Time) {
+        self.has_news = true;
+        self.effects.wakes_all_vips |= input.always_concerns_all_vips();
+        let Self { node, effects, .. } = self;
+        match input {
+            Input::Received {
+                from,
+                address,
+                incarnation,
+                message,
+                age,
+            } => {
+                self.receive(from, address, incarnation, message, now - age, now);
+            }
+            Input::GuardResigned { of, resignation } => {
+                self.receive_guard_resignation(of, resignation, now);
+            }
+
+            Input::Held { vip, until } => self.record_hold(vip, until, now),
+            Input::Released { vip } => self.with_vip(vip, now, VipInstance::released),
+            Input::HoldLost { vip, cause } => {
+                self.with_vip(vip, now, |vip, context| vip.hold_lost(cause, context));
+            }
+            Input::AddressProbed {
+                vip,
+                requested_at,
+                competitors,
+            } => {
+                self.with_vip(vip, now, |vip, context| {
+                    vip.address_probed(requested_at, &competitors, context);
+                });
+            }
+            Input::AddressAnswered { vip, mac, by_ip } => {
+                self.with_vip(vip, now, |vip, context| {
+                    vip.address_answered(mac, by_ip, context);
+                });
+            }
+            Input::Addition { vip, report } => {
+                self.with_vip(vip, now, |vip, context| {
+                    vip.record_addition(report, context);
+                });
+            }
+            Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
+            Input::Offer { vip, is_offered } => {
+                self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered);
+            }
+            Input::ConnectionsCounted { vip, connections } => {
+                effects.revision += 1;
+                self.with_vip(vip, now, |vip, _| vip.record_count(connections));
+            }
+            Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
+            Input::Reached { vip, is_reached } => {
+                effects.revision += 1;
+                self.with_vip(vip, now, |vip, _| {
+                    vip.membership.is_reached = Some(is_reached);
+                });
+            }
+            Input::Neighbour { vip, address } => {
+                self.with_vip(vip, now, |vip, _| {
+                    vip.candidate.reach.record_neighbour(address, now);
+                });
+            }
+            Input::Gateway { vip, answers } => {
+                effects.publish_change();
+                self.with_vip(vip, now, |vip, _| vip.candidate.reaches_gateway = answers);
+            }
+            Input::PathChecked { number, outcome } => {
+                effects.revision += 1;
+                node.paths.record(number, outcome);
+            }
+            Input::Host(host) => {
+                effects.revision += u64::from(node.paths.host != host);
+                node.paths.host = host;
+            }
+            Input::Clients(clients) => {
+                effects.wakes_all_vips |= clients.is_full != node.paths.clients.is_full;
+                if node.paths.record_clients(clients, now) {
+                    effects.publish_node_change();
+                }
+            }
+            Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
+            Input::Paused(late) => {
+                for vip in &mut self.vips {
+                    vip.membership.record_pause(late, &node.context(now));
+                    vip.candidate.reach.record_pause(late, now);
+                }
+            }
+            Input::OwnAddress(address) => {
+                Arc::make_mut(&mut node.settings).address = address;
+                effects.publish_change();
+            }
+            Input::GuardIncarnation(guard) => {
+                self.advertiser.guard = guard;
+                effects.advertise_now = true;
+            }
+            Input::GuardRuns(runs) => {
+                node.guard_runs = runs;
+                effects.advertise_now = true;
+                // A new guard has to renew the address lifetimes of the draining VIPs at once.
+                for vip in self.vips.iter().filter(|vip| runs && vip.is_draining()) {
+                    effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
+                }
+            }
+            Input::FenceInstalled => {
+                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_until);
+                node.fence_closes_at = hold_ends.fold(node.fence_closes_at, Time::min);
+                self.advertiser.is_beacon_due = true;
+            }
+
+            Input::Resolved {
+                backend,
+                name,
+                addresses,
+            } => {
+                node.services
+                    .record_addresses(backend, &name, &addresses, effects);
+            }
+            Input::HealthChecked {
+                backend,
+                address,
+                success,
+            } => {
+                node.services
+                    .record_health_check(backend, address, success, now, effects);
+                self.effects.advertise_now |= success && self.is_lost_by_holder(backend, now);
+            }
+            Input::HealthRepeated {
+                backend,
+                address,
+                success,
+                at,
+            } => {
+                node.services
+                    .record_health_check(backend, address, success, at, effects);
+            }
+            Input::Advised {
+                backend,
+                address,
+                advice,
+            } => {
+                node.services
+                    .record_advice(backend, address, advice, effects);
+            }
+            Input::ConnectFailed { backend, address } => {
+                node.services.eject(backend, address, effects);
+            }
+            Input::HealthViews {
+                member,
+                service,
+                verdicts,
+            } => {
+                node.services
+                    .record_views(member, service, &verdicts, effects);
+            }
+            Input::Listening { service, listening } => {
+                effects.revision += 1;
+                if let Some(service) = node.services.get_mut(service) {
+                    service.set_listening(listening);
+                }
+            }
+            Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::CommandChecked { check, success } => {
+                node.services.record_check(check, success, None, effects);
+            }
+            Input::FileChecked { check, number } => {
+                node.services
+                    .record_check(check, number == 0, Some(number), effects);
+            }
+
+            Input::Override { target, entry } => {
+                if node.overrides.apply(target, entry) == Ok(true) {
+                    self.apply_overrides_at = Some(Time::ZERO);
+                    effects.push(Output::OverrideChanged { entry });
+                }
+            }
+            Input::Synced => node.readiness.set_synced(),
+            Input::Shutdown => {
+                node.record_stop_request(now);
+                // A witness or a drained node has no transition that would announce its leaving.
+                effects.advertise_now = true;
+            }
+        }
+    }
+
+    fn record_hold(&mut self, vip: VipId, until: Time, now: Time) {
+        let Some(index) = self.vip_index(vip) else {
+            return;
+        };
+        // A renewal only moves a deadline into the future, so the VIP continues to rest.
+        if !self.vips[index].election.extend_hold(until) {
+            self.in_election(vip, now, |election, situation| {
+                election.hold_confirmed(until, situation);
+            });
+        }
+    }
+
+    fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
+        let Some(index) = self.vip_index(vip) else {
+            return;
+        };
+        let any_link =
+            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+        let had_link = any_link(&self.vips);
+        let before = self.vips[index].link();
+        self.vips[index].candidate.link = Some(state);
+        self.vips[index].candidate.mac = mac;
+        self.effects.publish_change();
+        if before == state {
+            return;
+        }
+        let services = &mut self.node.services;
+        if had_link && any_link(&self.vips) {
+            // During a round the node isn't ready anyway: it has just started, or all its links
+            // have returned together.
+            if before.obstacle().is_some() && services.is_round_complete() {
+                self.vips[index].candidate.reach.suspect_loss(now);
+            }
+            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon
+            // known.
+            services.request_checks();
+        } else {
+            // The earlier results say nothing about the backends that this node reaches now.
+            services.start_round(&mut self.effects);
+        }
+    }
+
+    /// The next action for the driver, if there is one.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.effects.outputs.pop_front()
+    }
+
+    /// An advertisement for a node that has just appeared. The driver sends it at once.
+    pub fn introduce(&mut self, now: Time) -> Advertisement {
+        self.advertiser.broadcast(&mut self.node, &self.vips, now)
+    }
+
+    /// When [`decide`](Self::decide) is due at the latest. Every input can change it.
+    pub fn next_deadline(&self, now: Time) -> Time {
+        if self.has_news {
+            return now;
+        }
+        let deadlines = [
+            self.agenda.deadline(),
+            self.node.next_change(self.decided_at),
+            self.outbox.deadline(),
+            self.node.readiness.deadline(),
+            self.apply_overrides_at,
+            self.node.services.slow_start_deadline(),
+            self.quorum().and_then(|quorum| quorum.request_due_at(now)),
+        ];
+        deadlines
+            .into_iter()
+            .flatten()
+            .fold(self.advertiser.deadline(), Time::min)
+    }
+
+    /// Derives the consequences of everything that is recorded, as of `now`. Each step uses the
+    /// results of the steps before it.
+    ///
+    /// All messages and reports that had arrived by `now` have to be recorded (R1 of
+    /// `PROTOCOL.md`). So the caller takes this time *before* it reads them, and it can be earlier
+    /// than that of the last input.
+    pub fn decide(&mut self, now: Time) {
+        self.has_news = false;
+        let previous = std::mem::replace(&mut self.decided_at, now);
+        self.effects.wakes_all_vips |= self.node.next_change(previous).is_some_and(|at| now >= at);
+        self.apply_overrides(now);
+        self.node.update(now, &mut self.effects);
+        self.update_paths(now);
+        if std::mem::take(&mut self.effects.wakes_all_vips) {
+            self.agenda.wake_all(now);
+        }
+        let due = self.agenda.due(now);
+        if !due.is_empty() {
+            self.decide_vips(due, now);
+        }
+        self.request_votes(now);
+        self.send_resignations(now);
+        self.advertiser
+            .update(&mut self.node, &self.vips, now, &mut self.effects);
+        self.send_replies(now);
+    }
+
+    /// Decides the VIPs at these positions, and those that depend on them: the rest of their
+    /// groups, and a spread VIP that has to move.
+    fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
+        let context = self.node.context(now);
+        let leaders: BTreeSet<VipId> = due
+            .iter()
+            .filter_map(|at| self.vips[*at].settings().leader)
+            .collect();
+        if !leaders.is_empty() {
+            let mut grouped = Vec::new();
+            for (index, vip) in self.vips.iter_mut().enumerate() {
+                if vip
+                    .settings()
+                    .leader
+                    .is_some_and(|leader| leaders.contains(&leader))
+                {
+                    let holder = vip.holder(&context);
+                    grouped.push((&mut vip.candidate, holder));
+                    due.push(index);
+                }
+            }
+            group::update(grouped, &context);
+        }
+        let is_spread =
+            |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
+        let mut rebalance = None;
+        if due.iter().any(|at| is_spread(&&self.vips[*at])) {
+            let spread = self
+                .vips
+                .iter()
+                .filter(is_spread)
+                .map(|vip| (&vip.candidate, &vip.election));
+            rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
+            due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
+        }
+        due.sort_unstable();
+        due.dedup();
+        for index in &due {
+            self.with_vip_at(*index, now, |vip, context| {
+                vip.update(
+                    rebalance
+                        .filter(|(id, _)| *id == vip.id())
+                        .map(|(_, target)| target),
+                    context,
+                );
+            });
+            if let Some(quorum) = &mut self.node.quorum {
+                self.vips[*index].update_votes(quorum, now);
+            }
+        }
+        let context = self.node.context(now);
+        let decided = due.into_iter().map(|at| (at, &self.vips[at]));
+        self.agenda.record(
+            decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(now))),
+            now,
+        );
+    }
+
+    /// Adapts the path checks to the holders, and passes their results to the policy.
+    fn update_paths(&mut self, now: Time) {
+        let revision = self.revision();
+        let context = self.node.context(now);
+        let Some(checks) = self.path_plan.update(&self.vips, revision, &context) else {
+            return;
+        };
+        let own = path_plan::own_role(&self.vips, &context);
+        let NodeState { paths, members, .. } = &mut self.node;
+        let changed_checks = paths.replace_checks(checks);
+        if paths.evaluate(own, members, now) {
+            self.effects.publish_node_change();
+        }
+        let verdicts = paths.verdicts_on_holds(own);
+        self.effects
+            .outputs
+            .extend(changed_checks.map(Output::CheckPaths));
+        for (index, vip) in self.vips.iter_mut().enumerate() {
+            let view = verdicts.get(&vip.id()).copied();
+            if std::mem::replace(&mut vip.candidate.path.view, view) != view {
+                self.effects.publish_change();
+                self.agenda.wake(index, now);
+            }
+        }
+    }
+
+    /// Applies the operator overrides to this node, its VIPs and its backends, if one of them is
+    /// new or has expired.
+    fn apply_overrides(&mut self, now: Time) {
+        if self.apply_overrides_at.is_none_or(|at| now < at) {
+            return;
+        }
+        let NodeState {
+            overrides,
+            admin_state,
+            services,
+            settings,
+            ..
+        } = &mut self.node;
+        self.apply_overrides_at = overrides.deadline(now);
+        self.effects.wakes_all_vips = true;
+        *admin_state = overrides.node(&settings.name, now);
+        services.apply_overrides(overrides, now, &mut self.effects);
+        for vip in &mut self.vips {
+            vip.candidate.moved_to = overrides.pin(vip.name(), now);
+        }
+    }
+
+    fn in_election(
+        &mut self,
+        vip: VipId,
+        now: Time,
+        step: impl FnOnce(&mut Election, &election::Situation<'_>),
+    ) {
+        self.with_vip(vip, now, |vip, context| vip.in_election(context, step));
+    }
+
+    /// Wakes a VIP, runs `step` on its record, and carries out the actions that follow.
+    fn with_vip(
+        &mut self,
+        vip: VipId,
+        now: Time,
+        step: impl FnOnce(&mut VipInstance, &Context<'_>),
+    ) {
+        if let Some(index) = self.vip_index(vip) {
+            self.agenda.wake(index, now);
+            self.with_vip_at(index, now, step);
+        }
+    }
+
+    fn with_vip_at(
+        &mut self,
+        index: usize,
+        now: Time,
+        step: impl FnOnce(&mut VipInstance, &Context<'_>),
+    ) {
+        let vip = &mut self.vips[index];
+        let summary = vip.advertised_summary();
+        let was_holding = vip.is_holding();
+        let had_addition = vip.addition.is_some();
+        step(vip, &self.node.context(now));
+        self.needs_new_guard |= had_addition && vip.addition.is_none();
+        if vip.advertised_summary() != summary {
+            self.effects.publish_change();
+            self.agenda.wake(index, now);
+        }
+        let new_hold_end = vip.hold_until().filter(|_| !was_holding);
+        for output in vip.outputs.drain(..) {
+            // One reply has the state of all VIPs.
+            let is_query = matches!(
+                output,
+                Output::Send {
+                    message: Message::Query,
+                    ..
+                }
+            );
+            if !is_query || !self.effects.outputs.contains(&output) {
+                self.effects.push(output);
+            }
+        }
+        if let Some(resignation) = vip.resignation.take() {
+            self.node.record_release(resignation, now);
+            self.outbox.broadcast(resignation, &self.node.members);
+        }
+        if let Some(end) = new_hold_end.filter(|end| now < *end) {
+            // The guard has opened the fence of this VIP for the length of its hold. One that has
+            // already ended affects no other VIP.
+            let holds_others = self
+                .vips
+                .iter()
+                .filter(|vip| vip.is_holding())
+                .nth(1)
+                .is_some();
+            self.node.fence_closes_at = if holds_others {
+                self.node.fence_closes_at.min(end)
+            } else {
+                end
+            };
+        }
+    }
+
+    fn vip_index(&self, id: VipId) -> Option<usize> {
+        self.vip_positions.get(&id).copied()
+    }
+}
+
+/// What the driver, status and tests read.
+impl Core {
+    /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
+    pub fn is_ready(&self) -> bool {
+        self.node.is_ready()
+    }
+
+    /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
+    /// `PROTOCOL.md`). Meanwhile it can hold a VIP with the votes of the others.
+    pub fn waits_to_vote(&self) -> bool {
+        self.quorum().is_some() && !self.node.can_vote
+    }
+
+    /// Whether the process can end: every VIP is released, and the running members have
+    /// acknowledged that.
+    pub fn is_stopped(&self) -> bool {
+        let has_released = self
+            .vips
+            .iter()
+            .all(|vip| vip.state() == VipState::Initialize);
+        let mut recipients = self
+            .outbox
+            .recipients()
+            .filter_map(|id| self.members().get(id));
+        let is_awaited = |member: &Member| member.is_present(self.decided_at);
+        self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
+    }
+
+    /// Whether the driver sends a beacon with the advertisement that it sends now.
+    pub fn take_beacon(&mut self, now: Time) -> bool {
+        self.advertiser.take_beacon(&mut self.node, &self.vips, now)
+    }
+
+    /// The holder of a VIP, if this node knows one that may be alive.
+    pub fn holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
+        self.vip(vip)?.holder(&self.node.context(now))
+    }
+
+    /// Why this node is no candidate for a VIP; `None` if it is one.
+    pub fn obstacle_to(&self, vip: VipId) -> Option<Cause> {
+        self.vip(vip)?.candidate.obstacle
+    }
+
+    /// Whether this node can have only some of a VIP's addresses.
+    pub fn is_partial(&self, vip: VipId) -> bool {
+        self.vip(vip)
+            .is_some_and(|vip| vip.link() == LinkState::Partial)
+    }
+
+    /// Whether this node would take a VIP over, but another machine still answers for the address.
+    pub fn is_address_answered(&self, vip: VipId) -> bool {
+        self.vip(vip)
+            .is_some_and(|vip| vip.election.is_address_answered())
+    }
+
+    /// Whether this node holds a VIP, and all path checks of it or of its group fail.
+    pub fn fails_path_checks(&self, vip: VipId) -> bool {
+        let leader = self
+            .vip(vip)
+            .filter(|vip| vip.is_holding())
+            .map(|own| own.settings().leader.unwrap_or(vip));
+        leader
+            .and_then(|leader| self.vip(leader))
+            .is_some_and(|vip| vip.candidate.path.fails_since.is_some())
+    }
+
+    /// This node's path checks.
+    pub fn paths(&self) -> &paths::Paths {
+        &self.node.paths
+    }
+
+    /// Why a node holds a VIP or doesn't, if it is eligible. With the rest of a delay of the
+    /// failback, or zero. `None` if the node doesn't advertise the VIP. For a group, its leader
+    /// counts.
+    pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
+        let vip = self.vip(vip)?.settings().leader.unwrap_or(vip);
+        let advertised = |id| match self.members().advertised(id, vip) {
+            _ if id == self.node.settings.me => self.advertised(vip, now),
+            theirs => theirs.copied(),
+        };
+        let holder = self
+            .holder(vip, now)
+            .and_then(|id| Some((id, advertised(id)?)));
+        let eligible = self
+            .members()
+            .candidates(vip, now)
+            .map(|(.., vip)| *vip)
+            .chain(self.advertised(vip, now));
+        let best = eligible
+            .filter(|vip| vip.state != VipState::Initialize)
+            .map(|vip| vip.effective_priority)
+            .max();
+        let holder = holder.as_ref().map(|(id, vip)| (*id, vip));
+        let (reason, seconds) =
+            policy::reason_of(node, &advertised(node)?, holder, best.unwrap_or_default());
+        Some((reason, Duration::from_secs(seconds.into())))
+    }
+
+    /// Whether the path checks of other nodes suggest a fault on this one.
+    pub fn is_unreachable(&self) -> bool {
+        self.vips.iter().any(|vip| {
+            vip.candidate.path.fails_since.is_some()
+                || vip.path_failure() == Some(PathFailure::Unresolved)
+                || vip.shortfall() == Some(Reason::PortClosed)
+        })
+    }
+
+    /// What this node's advertisements contain about a VIP.
+    pub fn advertised(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
+        Some(self.vip(vip)?.advertisement(&self.node.context(now)))
+    }
+
+    /// What each tracked service and check contributes to this node's candidacy for a VIP, in the
+    /// file's order.
+    pub fn contributions(&self, vip: VipId) -> impl Iterator<Item = Contribution> {
+        self.vip(vip)
+            .into_iter()
+            .flat_map(|vip| vip.candidate.contributions(&self.node.services, false))
+    }
+
+    /// The other nodes.
+    pub fn members(&self) -> &Members {
+        &self.node.members
+    }
+
+    /// The addresses of the nodes with which this one exchanges connections. A node that leaves
+    /// still sends its last ones.
+    pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
+        let is_running = |member: &&Member| match member.state(now) {
+            MemberState::Alive | MemberState::Suspect => true,
+            MemberState::Left => now < member.suspect_at(),
+            MemberState::Dead => false,
+        };
+        self.members()
+            .iter()
+            .map(|(_, member)| member)
+            .filter(is_running)
+            .map(Member::address)
+            .collect()
+    }
+
+    /// The votes, if a majority has to agree.
+    pub fn quorum(&self) -> Option<&Quorum> {
+        self.node.quorum.as_ref()
+    }
+
+    /// The VIPs, in the file's order.
+    pub fn vips(&self) -> &[VipInstance] {
+        &self.vips
+    }
+
+    /// The VIPs for a new guard. The addresses that a reload has added to a configured VIP become
+    /// a VIP of their own, at the end of the list.
+    pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
+        let mut additions = Vec::new();
+        for vip in &mut vips {
+            let added = self
+                .vip(vip.id)
+                .map_or(&[][..], VipInstance::added_addresses);
+            if added.is_empty() {
+                continue;
+            }
+            vip.addresses.retain(|address| !added.contains(address));
+            let subnets = vip
+                .subnets
+                .extract_if(.., |(address, _)| added.contains(address));
+            additions.push(GuardVip {
+                id: vip.id.counterpart(),
+                addresses: added.to_vec(),
+                subnets: subnets.collect(),
+                inherited: Inherited::default(),
+                ..vip.clone()
+            });
+        }
+        vips.append(&mut additions);
+        vips
+    }
+
+    /// A VIP.
+    pub fn vip(&self, id: VipId) -> Option<&VipInstance> {
+        self.vips.get(self.vip_index(id)?)
+    }
+
+    /// The checks.
+    pub fn checks(&self) -> &BTreeMap<CheckId, Health> {
+        &self.node.services.checks
+    }
+
+    /// The state of a check on this node.
+    pub fn check_result(&self, id: CheckId) -> CheckResult {
+        self.node.services.check_result(id)
+    }
+
+    /// The services, in the file's order.
+    pub fn services(&self) -> &[Service] {
+        &self.node.services.list
+    }
+
+    /// A service.
+    pub fn service(&self, id: ServiceId) -> Option<&Service> {
+        self.node.services.get(id)
+    }
+
+    /// A backend, and its service.
+    pub fn backend(&self, id: BackendId) -> Option<(&Service, &Backend)> {
+        self.node.services.backend(id)
+    }
+
+    /// The operator overrides.
+    pub fn overrides(&self) -> &Overrides {
+        &self.node.overrides
+    }
+
+    /// Changes whenever the plan of the path checks or the values in gossip can have changed. Only
+    /// changes that come with time alone are left out, for example that a silent member counts as
+    /// dead.
+    pub fn revision(&self) -> u64 {
+        self.effects.revision + self.members().revision()
+    }
+
+    /// The number of decisions about VIPs so far. No VIP gets another holder without one.
+    pub fn vip_decisions(&self) -> u64 {
+        self.agenda.decisions
+    }
+
+    /// The time between two advertisements of a holder.
+    pub fn interval(&self) -> Duration {
+        self.node.timing.interval
+    }
+
+    /// How long holds, leases and the fence last.
+    pub fn timing(&self) -> Timing {
+        self.node.timing
+    }
+}
+
+#[cfg(test)]
+mod tests;

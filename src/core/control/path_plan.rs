@@ -1,0 +1,452 @@
+//! The plan of this node's path checks: which addresses it checks, and how often.
+//!
+//! | this node | checks |
+//! |---|---|
+//! | is one of the two best backups of a VIP | each service through that VIP |
+//! | holds a VIP | the backends of services with `forward = "kernel"`, from the VIP's address |
+//! | could hold a VIP | the proxy's ports at the address of the next node, in the order of the ids |
+//! | is in the ring of a VIP that all serve, or of one with a route | each service through that VIP on the next node |
+//! | serves a VIP with a route together with others | each service through the router |
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use crate::election::Rank;
+use crate::members::Member;
+use crate::model::{
+    Abilities, Cause, Holder, MemberId, PathCheckSettings, Time, Verdict, VipState,
+};
+use crate::node::Context;
+use crate::paths::{
+    Check, Host, OwnRole, PORTS_PER_SERVICE, Path, Source, VIP_INTERVAL, Way, addresses_at,
+};
+use crate::services::Service;
+use crate::vip::VipInstance;
+
+/// How many nodes check each VIP.
+const CHECKING_NODES: usize = 2;
+const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
+/// The time between two checks of a proxy with few clients. `ufw limit` blocks a source at its
+/// sixth connection in 30 s, and then no client would show that the checks are wrong. Four of these
+/// and one of the next kind stay below that.
+const IDLE_INTERVAL: Duration = Duration::from_millis(7600);
+/// The time between two checks at a holder's own address, while there is no closed port to compare
+/// them with.
+const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
+/// So many checks of one kind begin together. With more, the interval grows.
+const CHECKS_PER_SECOND: usize = 20;
+/// The plan is made again after each change, and at this interval: members fall silent without an
+/// event.
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What one plan needs to know of the earlier ones.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PathPlan {
+    /// See [`Way::Node`].
+    round: u64,
+    /// The path checks of some VIP fail.
+    has_alarm: bool,
+    planned_at: Time,
+    /// The core's revision at that time.
+    revision: u64,
+}
+
+impl PathPlan {
+    /// The checks for the present holders. `None` if no new plan is due.
+    pub(super) fn update(
+        &mut self,
+        vips: &[VipInstance],
+        revision: u64,
+        context: &Context<'_>,
+    ) -> Option<Vec<Check>> {
+        if revision == self.revision && context.now.since(self.planned_at) < PLAN_INTERVAL {
+            return None;
+        }
+        self.planned_at = context.now;
+        self.revision = revision;
+        let has_alarm = has_failed_path(vips, context);
+        self.round += u64::from(has_alarm && !self.has_alarm);
+        self.has_alarm = has_alarm;
+
+        let paths = &context.node.paths;
+        let planner = Planner {
+            vips,
+            host: &paths.host,
+            abilities: &paths.abilities,
+            context,
+        };
+        let in_rings = planner.in_rings();
+        let covers_ports = in_rings.iter().any(|check| {
+            matches!(
+                check.path.way,
+                Way::Ring {
+                    is_routed: false,
+                    ..
+                }
+            )
+        });
+        let to_next_node = if covers_ports {
+            Vec::new()
+        } else {
+            planner.to_next_node(self.round)
+        };
+        let kinds = [
+            planner.through_vips(),
+            in_rings,
+            to_next_node,
+            planner.to_backends(),
+        ];
+        Some(kinds.into_iter().flat_map(spread_over_time).collect())
+    }
+}
+
+/// Delays checks, and lengthens their intervals, so that only [`CHECKS_PER_SECOND`] begin together.
+fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
+    let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
+    let shortest = seconds(checks.len() + CHECKS_PER_SECOND - 1);
+    checks
+        .into_iter()
+        .enumerate()
+        .map(move |(index, check)| Check {
+            delay: seconds(index),
+            interval: check.interval.max(shortest),
+            ..check
+        })
+}
+
+/// What the results of the checks depend on, of this node's configuration and state.
+pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
+    let is_measurable = checked_services(context).any(|(_, settings)| {
+        addresses_at(context.node.settings.address, &settings.listeners)
+            .next()
+            .is_some()
+            || !settings.is_forwarded && vips.iter().any(|vip| vip.settings().is_all_active)
+    });
+    OwnRole {
+        me: context.me,
+        is_eligible: vips.iter().any(|vip| vip.state() != VipState::Initialize),
+        is_measurable,
+        has_forwarded_services: checked_services(context)
+            .any(|(_, settings)| settings.is_forwarded),
+    }
+}
+
+/// Whether a path check of any VIP fails, on any node.
+fn has_failed_path(vips: &[VipInstance], context: &Context<'_>) -> bool {
+    vips.iter().any(|vip| {
+        matches!(vip.candidate.path.view, Some((_, Verdict::Down)))
+            || context.members.has_failed_path(vip.id())
+    })
+}
+
+struct Planner<'a> {
+    vips: &'a [VipInstance],
+    host: &'a Host,
+    abilities: &'a Abilities,
+    context: &'a Context<'a>,
+}
+
+impl Planner<'_> {
+    fn through_vips(&self) -> Vec<Check> {
+        let mut checks = Vec::new();
+        for vip in self.vips {
+            let leader = vip
+                .settings()
+                .leader
+                .and_then(|id| self.vips.iter().find(|vip| vip.id() == id))
+                .unwrap_or(vip);
+            let Some(holder) = self.hold_to_check(leader) else {
+                continue;
+            };
+            let is_busy = self
+                .context
+                .members
+                .get(holder.member)
+                .is_some_and(|holder| holder.advertisement().abilities.is_busy);
+            let is_old_holder = vip.ring().next.is_some() && !is_elsewhere(leader);
+            for (service, settings) in checked_services(self.context) {
+                let backends = forwarded_backends(service, settings);
+                // A holder without a backend refuses the clients, and reports that itself.
+                let is_served = || service.is_reached_by(holder.member) == Some(true);
+                for address in settings.frontends(&vip.settings().addresses) {
+                    let backends = of_same_version(&backends, address.ip());
+                    let source = if is_elsewhere(vip) {
+                        Some(Source::Any)
+                    } else {
+                        // This node's own rules would send a check of a forwarded service to a
+                        // backend.
+                        self.own_source(address, vip.settings().is_routed)
+                            .filter(|_| is_old_holder && !settings.is_forwarded)
+                    };
+                    let Some(source) = source else { continue };
+                    if !settings.is_forwarded || !backends.is_empty() && is_served() {
+                        let way = Way::Vip {
+                            vip: vip.id(),
+                            leader: leader.id(),
+                            holder,
+                        };
+                        let interval = if is_busy || settings.is_forwarded {
+                            VIP_INTERVAL
+                        } else {
+                            IDLE_INTERVAL
+                        };
+                        checks.push(Check {
+                            backends,
+                            interval,
+                            ..check(way, service, address, source)
+                        });
+                    }
+                }
+            }
+        }
+        checks
+    }
+
+    /// The hold whose path this node checks, if it is one of the nodes that do.
+    fn hold_to_check(&self, vip: &VipInstance) -> Option<Holder> {
+        let Context {
+            now, members, node, ..
+        } = *self.context;
+        // Other obstacles are faults of this node, which would fail its checks, too.
+        let is_working = matches!(
+            vip.candidate.obstacle,
+            None | Some(Cause::Drain | Cause::Ineligible)
+        );
+        let id = vip
+            .holder(self.context)
+            .filter(|_| is_working && node.is_ready())?;
+        let holder = members
+            .get(id)
+            .filter(|holder| holder.is_responsive(now) && self.has_own_config(holder))?;
+        let advertised = holder.advertised(vip.id())?;
+        // The checks of an old holder leave through the ring.
+        let precedes_holder =
+            !vip.settings().is_all_active && vip.ring().next == Some(advertised.mac);
+        let is_chosen = (is_elsewhere(vip) || precedes_holder) && self.is_chosen_to_check(vip);
+        is_chosen.then_some(Holder {
+            member: id,
+            term: advertised.term,
+        })
+    }
+
+    /// The best candidates check a VIP; without any, all other nodes. A node on which the VIP
+    /// drains can't check all services, so it comes last.
+    fn is_chosen_to_check(&self, vip: &VipInstance) -> bool {
+        let mut able = self
+            .context
+            .members
+            .candidates(vip.id(), self.context.now)
+            .filter(|(.., vip)| !vip.in_ring);
+        let own = vip.candidate.rank(self.context);
+        match vip.candidate.obstacle {
+            None if !vip.is_draining() => {
+                able.filter(|other| Rank::of(other) > own).count() < CHECKING_NODES
+            }
+            None | Some(_) => able.next().is_none(),
+        }
+    }
+
+    fn has_own_config(&self, member: &Member) -> bool {
+        member.advertisement().config == self.context.node.settings.config
+    }
+
+    /// How this node checks an address that it has itself.
+    fn own_source(&self, address: SocketAddr, through_router: bool) -> Option<Source> {
+        let &(own, has_default_route) = self.host.sources.get(&address.ip())?;
+        if through_router {
+            has_default_route.then_some(Source::ToRouter(own))
+        } else {
+            Some(Source::ToNextNode(own))
+        }
+    }
+
+    fn in_rings(&self) -> Vec<Check> {
+        let mut checks = Vec::new();
+        for vip in self.vips {
+            let id = vip.id();
+            let is_routed = vip.settings().is_routed;
+            let next = self.next_in_ring(vip).map(|member| Way::Ring {
+                vip: id,
+                member,
+                is_routed,
+            });
+            let is_announced =
+                is_routed && vip.ring().next.is_some() && !vip.serving_nodes().is_empty();
+            for way in next
+                .into_iter()
+                .chain(is_announced.then_some(Way::Router { vip: id }))
+            {
+                for (service, settings) in
+                    checked_services(self.context).filter(|(_, settings)| !settings.is_forwarded)
+                {
+                    checks.extend(settings.frontends(&vip.settings().addresses).filter_map(
+                        |address| {
+                            Some(check(
+                                way,
+                                service,
+                                address,
+                                self.own_source(address, Some(way) != next)?,
+                            ))
+                        },
+                    ));
+                }
+            }
+        }
+        checks
+    }
+
+    /// The member that this node checks through a VIP that all serve, or through the tunnel: the
+    /// next one in the ring, if it is eligible.
+    fn next_in_ring(&self, vip: &VipInstance) -> Option<MemberId> {
+        // A node that the network cuts off from the ring would blame the next one.
+        let is_checked = (vip.settings().is_all_active || vip.settings().is_routed)
+            && !vip.misses_spread_packets();
+        let next = vip.ring().next.filter(|_| is_checked)?;
+        let mut candidates = self
+            .context
+            .members
+            .holders_and_candidates(vip.id(), self.context.now);
+        let (id, member, _) = candidates.find(|(.., advertised)| advertised.mac == next)?;
+        self.has_own_config(member).then_some(id)
+    }
+
+    fn to_next_node(&self, round: u64) -> Vec<Check> {
+        let Some((member, next)) = self.next_by_id() else {
+            return Vec::new();
+        };
+        let Context { now, members, .. } = *self.context;
+        let mut all = members
+            .responsive(now)
+            .map(|(_, member)| &member.advertisement().abilities)
+            .chain([self.abilities]);
+        let is_needed = has_state(next, VipState::Backup)
+            || self.vips.iter().any(|vip| vip.settings().is_all_active)
+            || all.any(Abilities::has_closed_port);
+        let interval = if is_needed {
+            IDLE_INTERVAL
+        } else {
+            HOLDER_INTERVAL
+        };
+        let checks = checked_services(self.context).flat_map(|(service, settings)| {
+            let addresses =
+                addresses_at(next.address(), &settings.listeners).take(PORTS_PER_SERVICE);
+            addresses.map(move |address| Check {
+                interval,
+                ..check(Way::Node { member, round }, service, address, Source::Any)
+            })
+        });
+        checks.collect()
+    }
+
+    /// The member whose ports this node checks: the next one by id among those that are eligible
+    /// for a VIP.
+    fn next_by_id(&self) -> Option<(MemberId, &Member)> {
+        let Context {
+            now, me, members, ..
+        } = *self.context;
+        self.vips
+            .iter()
+            .find(|vip| vip.state() != VipState::Initialize)?;
+        let eligible = members.responsive(now).filter(|(_, member)| {
+            has_state(member, VipState::Backup) || has_state(member, VipState::Active)
+        });
+        eligible
+            .min_by_key(|(id, _)| id.0.wrapping_sub(me.0))
+            .filter(|(_, next)| self.has_own_config(next))
+    }
+
+    fn to_backends(&self) -> Vec<Check> {
+        let mut checks = Vec::new();
+        for (service, settings) in
+            checked_services(self.context).filter(|(_, settings)| settings.is_forwarded)
+        {
+            let backends = forwarded_backends(service, settings);
+            let held = self.vips.iter().filter(|vip| vip.is_holding());
+            let sources = held.flat_map(|vip| {
+                settings
+                    .frontends(&vip.settings().addresses)
+                    .map(|at| (vip.id(), at.ip()))
+            });
+            for (vip, source) in sources.collect::<BTreeSet<_>>() {
+                let addresses = of_same_version(&backends, source).into_iter();
+                checks.extend(addresses.map(|address| {
+                    let check = check(
+                        Way::Backend { vip, source },
+                        service,
+                        address,
+                        Source::Vip(source),
+                    );
+                    Check {
+                        interval: BACKEND_INTERVAL,
+                        ..check
+                    }
+                }));
+            }
+        }
+        checks
+    }
+}
+
+fn has_state(member: &Member, state: VipState) -> bool {
+    member
+        .advertisement()
+        .vips
+        .iter()
+        .any(|vip| vip.state == state)
+}
+
+/// Whether this node's packets to the VIP leave the machine: its kernel has the addresses neither
+/// for a hold nor for draining.
+fn is_elsewhere(vip: &VipInstance) -> bool {
+    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.is_draining()
+}
+
+fn checked_services<'a>(
+    context: &Context<'a>,
+) -> impl Iterator<Item = (&'a Service, &'a PathCheckSettings)> + use<'a> {
+    let services = context
+        .node
+        .services
+        .list
+        .iter()
+        .zip(&context.node.settings.services);
+    services.filter_map(|(service, settings)| Some((service, settings.path_check.as_ref()?)))
+}
+
+/// The usable backends of a service with `forward = "kernel"`.
+fn forwarded_backends(service: &Service, settings: &PathCheckSettings) -> BTreeSet<SocketAddr> {
+    let backends = service
+        .backends()
+        .iter()
+        .zip(&settings.weights)
+        .filter(|_| settings.is_forwarded);
+    let weighted = backends.filter(|(backend, weight)| backend.weight().unwrap_or(**weight) > 0);
+    weighted
+        .flat_map(|(backend, _)| backend.targets())
+        .map(|(address, _)| address)
+        .collect()
+}
+
+fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<SocketAddr> {
+    addresses
+        .iter()
+        .copied()
+        .filter(|address| address.is_ipv4() == other.is_ipv4())
+        .collect()
+}
+
+fn check(way: Way, service: &Service, address: SocketAddr, source: Source) -> Check {
+    let path = Path {
+        way,
+        service: service.id(),
+        address,
+    };
+    Check {
+        path,
+        source,
+        backends: Vec::new(),
+        delay: Duration::ZERO,
+        interval: VIP_INTERVAL,
+    }
+}

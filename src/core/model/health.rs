@@ -1,0 +1,87 @@
+//! The results of health checks, of name lookups and of agents.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
+
+/// The result of a backend's health checks on one node.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Verdict {
+    /// There is no result yet.
+    #[default]
+    Unknown,
+    /// The first check succeeded, or the last `rise` checks did.
+    Up,
+    /// The first check failed, or the last `fall` checks did.
+    Down,
+}
+
+impl Verdict {
+    /// Whether the verdict is `Up`; `None` if it is unknown.
+    pub fn is_up(self) -> Option<bool> {
+        (self != Self::Unknown).then_some(self == Self::Up)
+    }
+
+    /// The name in status, logs and metrics.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// An address that the lookup of a backend's name has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ResolvedAddress {
+    /// The lowest number is the best. The others get connections only if no address with a better
+    /// one is reached (SRV priority, RFC 2782).
+    pub priority: u16,
+    /// The address.
+    pub address: SocketAddr,
+    /// The address's part of the backend's connections, relative to the other addresses (SRV
+    /// weight). At least 1.
+    pub share: u16,
+}
+
+/// The report of an endpoint's agent, which is a program beside the backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Advice {
+    /// The endpoint is down, also if its health checks succeed.
+    pub is_down: bool,
+    /// How much of its share of new connections the endpoint gets. 0 for none.
+    pub percent: u16,
+}
+
+impl Default for Advice {
+    fn default() -> Self {
+        Self {
+            is_down: false,
+            percent: 100,
+        }
+    }
+}
+
+/// A change of a backend's verdict or of the use of its endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VerdictChange {
+    /// The verdict before.
+    pub from: Verdict,
+    /// The verdict now. The same as before if only the use of an endpoint has changed.
+    pub to: Verdict,
+}

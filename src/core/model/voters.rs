@@ -1,0 +1,35 @@
+//! The list of voters. `election/quorum/voters.rs` has the rules for its changes.
+
+use serde::{Deserialize, Serialize};
+
+use super::MemberId;
+
+/// The nodes of `[cluster.nodes]` in one node's configuration, in the order of their ids.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Voters(Vec<MemberId>);
+
+impl FromIterator<MemberId> for Voters {
+    fn from_iter<I: IntoIterator<Item = MemberId>>(nodes: I) -> Self {
+        let mut nodes = Vec::from_iter(nodes);
+        nodes.sort_unstable();
+        nodes.dedup();
+        Self(nodes)
+    }
+}
+
+impl Voters {
+    /// The voters.
+    pub fn ids(&self) -> &[MemberId] {
+        &self.0
+    }
+
+    /// Whether a node is a voter.
+    pub fn contains(&self, node: MemberId) -> bool {
+        self.0.binary_search(&node).is_ok()
+    }
+
+    /// How many voters are a majority.
+    pub fn needed(&self) -> usize {
+        self.0.len() / 2 + 1
+    }
+}

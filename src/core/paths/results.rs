@@ -1,0 +1,347 @@
+//! The results of this node's path checks, and what it advertises because of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{Check, Clients, Host, Outcome, Path, Source, VIP_INTERVAL, Way};
+use crate::members::Members;
+use crate::model::{Abilities, Findings, Holder, MemberId, PortId, Time, Verdict, VipId};
+
+/// Each client pays for one check at [`VIP_INTERVAL`]. A node is busy while the checks of this time
+/// are paid for, and saves up to three times that.
+const BUSY_TIME: Duration = Duration::from_secs(5);
+
+/// A candidate waits this long for a node to check its ports. After that they count as not
+/// measurable.
+const CHECKER_TIME: Duration = Duration::from_secs(3);
+
+/// The most failed checks and closed ports that an advertisement lists.
+const MOST_FINDINGS: usize = 32;
+
+/// This node, as far as the meaning of the results depends on it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OwnRole {
+    pub(crate) me: MemberId,
+    /// The node is eligible for a VIP.
+    pub(crate) is_eligible: bool,
+    /// The node has a port that another node can check.
+    pub(crate) is_measurable: bool,
+    /// A checked service has `forward = "kernel"`.
+    pub(crate) has_forwarded_services: bool,
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    /// Identifies the check in the driver's results.
+    number: u64,
+    check: Check,
+    outcome: Option<Outcome>,
+    /// See [`Outcome::Blocked`].
+    is_blocked: bool,
+}
+
+impl Entry {
+    fn fails(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Fails(_)))
+    }
+
+    fn counted_outcome(&self) -> Option<Outcome> {
+        if self.is_blocked && self.fails() {
+            Some(Outcome::Blocked)
+        } else {
+            self.outcome
+        }
+    }
+}
+
+/// The checks and their results.
+#[derive(Debug, Clone, Default)]
+pub struct Paths {
+    entries: BTreeMap<Path, Entry>,
+    last_number: u64,
+    pub(crate) host: Host,
+    /// What this node advertises about itself, and about the others.
+    pub(crate) abilities: Abilities,
+    pub(crate) findings: Findings,
+    /// The ports of this node at which other nodes' checks through a VIP fail.
+    failing_ports: BTreeSet<PortId>,
+    /// When another node last checked this one's ports, or when this one was last no candidate.
+    checked_at: Time,
+    pub(crate) clients: Clients,
+    /// Until when the clients have paid for checks.
+    paid_until: Time,
+}
+
+impl Paths {
+    /// Each check that has a result.
+    pub fn outcomes(&self) -> impl Iterator<Item = (&Path, Outcome)> {
+        self.entries
+            .iter()
+            .filter_map(|(path, entry)| Some((path, entry.counted_outcome()?)))
+    }
+
+    pub(crate) fn record(&mut self, number: u64, outcome: Outcome) {
+        if let Some(entry) = self
+            .entries
+            .values_mut()
+            .find(|entry| entry.number == number)
+        {
+            entry.outcome = Some(outcome);
+        }
+    }
+
+    /// Whether the proxy has to report where it accepts clients: a check of this node fails, and no
+    /// client has contradicted it yet.
+    pub fn watches_clients(&self) -> bool {
+        !self.failing_ports.is_subset(&self.abilities.served_ports)
+    }
+
+    /// Returns whether the advertisement changes.
+    pub(crate) fn record_clients(&mut self, clients: Clients, now: Time) -> bool {
+        let new =
+            u32::try_from(clients.total.saturating_sub(self.clients.total)).unwrap_or(u32::MAX);
+        self.paid_until =
+            self.paid_until.max(now) + VIP_INTERVAL.saturating_mul(new).min(BUSY_TIME * 3);
+        self.paid_until = self.paid_until.min(now + BUSY_TIME * 3);
+        let before = self.abilities.clone();
+        self.abilities.is_busy = self.paid_until > now + BUSY_TIME;
+        self.abilities
+            .served_ports
+            .extend(clients.served.intersection(&self.failing_ports));
+        self.clients = clients;
+        self.abilities != before
+    }
+
+    /// Continues with the checks of a new plan. Returns all of them by their numbers, if they have
+    /// changed.
+    pub(crate) fn replace_checks(&mut self, checks: Vec<Check>) -> Option<BTreeMap<u64, Check>> {
+        let mut before = std::mem::take(&mut self.entries);
+        let last_number = self.last_number;
+        for check in checks {
+            let entry = match before.remove(&check.path) {
+                Some(entry) if entry.check == check => entry,
+                known => {
+                    self.last_number += 1;
+                    Entry {
+                        number: self.last_number,
+                        check,
+                        outcome: known.and_then(|entry| entry.outcome),
+                        is_blocked: false,
+                    }
+                }
+            };
+            self.entries.insert(entry.check.path, entry);
+        }
+        let has_changed = !before.is_empty() || self.last_number != last_number;
+        let numbered = self
+            .entries
+            .values()
+            .map(|entry| (entry.number, entry.check.clone()));
+        has_changed.then(|| numbered.collect())
+    }
+
+    /// Derives what this node advertises from its own results and from those of the others. Returns
+    /// whether that has changed.
+    pub(crate) fn evaluate(&mut self, own: OwnRole, members: &Members, now: Time) -> bool {
+        let before = (self.abilities.clone(), self.findings.clone());
+        self.update_abilities(own, members, now);
+        let others = || {
+            members
+                .responsive(now)
+                .map(|(id, member)| (id, &member.advertisement().abilities))
+        };
+        for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
+            let port = path.port();
+            entry.is_blocked = if let Way::Node { member, .. } = path.way {
+                let mut all = others()
+                    .chain([(own.me, &self.abilities)])
+                    .filter(|(id, _)| *id != member);
+                !all.any(|(_, node)| {
+                    !node.awaits_check
+                        && node
+                            .closed_ports
+                            .as_ref()
+                            .is_some_and(|closed| !closed.contains(&port))
+                })
+            } else {
+                others().any(|(id, node)| {
+                    Some(id) == path.member() && node.served_ports.contains(&port)
+                })
+            };
+        }
+        self.findings = self.find();
+        (&self.abilities, &self.findings) != (&before.0, &before.1)
+    }
+
+    /// Takes over what the other nodes have found out about this one.
+    fn update_abilities(&mut self, own: OwnRole, members: &Members, now: Time) {
+        let OwnRole {
+            me,
+            is_eligible,
+            is_measurable,
+            ..
+        } = own;
+        let findings = || {
+            members
+                .responsive(now)
+                .map(|(_, member)| &member.advertisement().findings)
+        };
+        let failed_checks = findings().flat_map(|findings| &findings.failed_checks);
+        self.failing_ports = failed_checks
+            .filter(|(id, _)| *id == me)
+            .map(|(_, port)| *port)
+            .take(MOST_FINDINGS)
+            .collect();
+        let own = &mut self.abilities;
+        own.served_ports
+            .retain(|port| self.failing_ports.contains(port));
+        own.default_routes = self.host.default_routes;
+
+        let reports = findings()
+            .flat_map(|findings| &findings.closed_ports)
+            .filter(|(id, _)| *id == me);
+        let reports: Vec<_> = reports.map(|(_, closed)| closed.as_ref()).collect();
+        if !reports.is_empty() || !is_eligible {
+            self.checked_at = now;
+        }
+        // The last result stays while the checks begin again, or another node takes them over.
+        own.awaits_check = if reports.is_empty() {
+            is_measurable && now.since(self.checked_at) < CHECKER_TIME
+        } else {
+            reports.contains(&None)
+        };
+        if !own.awaits_check {
+            let closed = reports
+                .iter()
+                .flatten()
+                .copied()
+                .flatten()
+                .copied()
+                .take(MOST_FINDINGS);
+            own.closed_ports = (!reports.is_empty()).then(|| closed.collect());
+        }
+    }
+
+    /// The entries whose results say something about other nodes.
+    fn valid_entries(&self) -> impl Iterator<Item = (&Path, &Entry)> {
+        self.entries.iter().filter(|_| !self.host.is_table_full)
+    }
+
+    fn find(&self) -> Findings {
+        let fails_through_router = self
+            .entries
+            .iter()
+            .any(|(path, entry)| matches!(path.way, Way::Router { .. }) && entry.fails());
+        let (mut by_member, mut failed_checks) =
+            (BTreeMap::<_, (Vec<_>, BTreeSet<_>)>::new(), Vec::new());
+        for (path, entry) in self.valid_entries() {
+            let Some(member) = path.member() else {
+                continue;
+            };
+            let is_own_address = matches!(path.way, Way::Node { .. });
+            if entry.fails() && !is_own_address && failed_checks.len() < MOST_FINDINGS {
+                failed_checks.push((member, path.port()));
+            }
+            // New clients don't need the tunnel, so its checks only tell which node the router's
+            // checks fail on.
+            if is_own_address
+                || matches!(path.way, Way::Ring { is_routed, .. } if !is_routed || fails_through_router)
+            {
+                let (outcomes, closed) = by_member.entry(member).or_default();
+                outcomes.push((path.address.ip(), entry.outcome));
+                if entry.fails()
+                    && (is_own_address || !entry.is_blocked)
+                    && closed.len() < MOST_FINDINGS
+                {
+                    closed.insert(path.port());
+                }
+            }
+        }
+        let closed_ports = by_member
+            .into_iter()
+            .filter_map(|(member, (outcomes, closed))| {
+                let is_complete = verdict(&outcomes)? != Verdict::Unknown
+                    && outcomes.iter().all(|(_, outcome)| outcome.is_some());
+                Some((member, is_complete.then_some(closed)))
+            });
+        Findings {
+            closed_ports: closed_ports.collect(),
+            failed_checks,
+        }
+    }
+
+    /// What the checks through the VIPs say, by the leaders of the VIPs.
+    pub(crate) fn verdicts_on_holds(&self, own: OwnRole) -> BTreeMap<VipId, (Holder, Verdict)> {
+        let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();
+        for (path, entry) in self.valid_entries() {
+            let Way::Vip { leader, holder, .. } = path.way else {
+                continue;
+            };
+            let (_, outcomes) = holds.entry(leader).or_insert((holder, Vec::new()));
+            outcomes.push((path.address.ip(), entry.counted_outcome()));
+            // An old holder can't check forwarded services, so its successes prove nothing.
+            if own.has_forwarded_services && entry.check.source != Source::Any {
+                outcomes.push((path.address.ip(), None));
+            }
+        }
+        holds
+            .into_iter()
+            .filter_map(|(vip, (holder, outcomes))| Some((vip, (holder, verdict(&outcomes)?))))
+            .collect()
+    }
+}
+
+/// What the results of several checks say together: `Unknown` while one is missing, `None` if none
+/// says anything.
+fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
+    let with = |wanted| {
+        outcomes
+            .iter()
+            .filter(move |(_, outcome)| *outcome == wanted)
+            .map(|(ip, _)| *ip)
+    };
+    // A loss moves no VIP: a backend that has just died looks the same.
+    let working = [Outcome::Works, Outcome::Lossy, Outcome::Blocked].map(Some);
+    let working: BTreeSet<IpAddr> = working.into_iter().flat_map(with).collect();
+    // An old holder's address can go while its checks begin. Those that came too early are
+    // repeated.
+    let is_partial = with(Some(Outcome::Impossible)).any(|ip| working.contains(&ip));
+    if outcomes
+        .iter()
+        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_))))
+    {
+        Some(Verdict::Down)
+    } else if is_partial || with(None).next().is_some() {
+        Some(Verdict::Unknown)
+    } else {
+        (!working.is_empty()).then_some(Verdict::Up)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Outcome::{Fails, Impossible, Works};
+    use super::*;
+
+    #[test]
+    fn a_holder_passes_only_when_all_checks_of_a_reachable_address_have_run() {
+        let [one, other] = [69, 70].map(|host| IpAddr::from([192, 0, 2, host]));
+        for (outcomes, expected) in [
+            ([(one, Some(Works)), (one, Some(Works))], Some(Verdict::Up)),
+            (
+                [(one, Some(Works)), (other, Some(Impossible))],
+                Some(Verdict::Up),
+            ),
+            (
+                [(one, Some(Works)), (one, Some(Impossible))],
+                Some(Verdict::Unknown),
+            ),
+            ([(one, Some(Works)), (one, None)], Some(Verdict::Unknown)),
+            ([(one, Some(Fails(""))), (one, None)], Some(Verdict::Down)),
+            ([(one, Some(Impossible)), (one, Some(Impossible))], None),
+        ] {
+            assert_eq!(verdict(&outcomes), expected, "{outcomes:?}");
+        }
+    }
+}
