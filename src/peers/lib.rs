@@ -31,7 +31,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use chinthe_config::{self as config, Failure};
+use chinthe_config::Failure;
 use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route, SavedEnvelope};
 use chinthe_wire::{member_id, message};
@@ -41,9 +41,6 @@ use self::sockets::{BeaconSockets, UnicastSocket};
 /// The port of all datagrams except beacons.
 pub const PORT: u16 = 7780;
 
-/// An advertisement has all VIPs.
-// Right after a reload, a vote request has the addresses of both files.
-const _: () = assert!(2 * config::MAX_VIP_ADDRESSES <= message::MAX_ITEMS);
 /// This node sends to no more addresses than this.
 const MAX_ADDRESSES: usize = 128;
 /// A member that another one received less than this ago is probably running.

@@ -1,540 +1,219 @@
 //! Messages between nodes as bytes. They are the body of a sealed envelope.
 //!
 //! ```text
-//!  | version 1 | kind 1 | fields of this kind … |
+//!  | version 1 | the entries of the VIPs, if it is an advertisement | the message |
 //! ```
 //!
-//! Numbers are big-endian. A duration is a number of microseconds in four bytes. A text has its
-//! length in one byte in front, a list the number of its items in two. Bytes after the last known
-//! field are ignored, so that a newer version can add fields.
+//! All parts are encoded with postcard. Bytes after the last known field are ignored, so that a newer
+//! version can add fields at the end.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Abilities, Advertisement, Cause, Findings, Grant, Holder, Incarnation, LastSeen, Mac, MemberId,
-    Message, Objection, PathFailure, PortId, Reason, RequestedAddress, Resignation, Verdict,
-    VipAdvertisement, VipId, VipState, VoteRequest, Voters,
+    Advertisement, Cause, Holder, Mac, MemberId, Message, Objection, PathFailure, Reason, Verdict,
+    VipAdvertisement, VipId, VipState,
 };
 
-const VERSION: u8 = 5;
-
-/// The longest list. Items beyond it are not sent.
-pub const MAX_ITEMS: usize = 2048;
-/// The longest text in bytes. A longer one is sent without its end.
+const VERSION: u8 = 6;
+/// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
 /// The shortest and the longest advertisement interval that a node accepts from another.
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
-/// The time since something that never happened. Longer times can't be sent either.
-const NEVER: Duration = Duration::from_micros(u32::MAX as u64);
-/// The broadcast sequence number of an advertisement that has none.
-const NO_BROADCAST: u64 = u64::MAX;
-
-const ADVERTISEMENT: u8 = 1;
-const QUERY: u8 = 2;
-const RESIGNATION: u8 = 3;
-const ACKNOWLEDGEMENT: u8 = 4;
-const VOTE_REQUEST: u8 = 5;
-const GRANT: u8 = 6;
+/// The unit in which the age of a hold is sent.
+const TENTH: Duration = Duration::from_millis(100);
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
-    let mut out = Vec::with_capacity(256);
-    out.push(VERSION);
-    match message {
+    let entries: Vec<Entry> = match message {
         Message::Advertisement(advertisement) => {
-            out.push(ADVERTISEMENT);
-            put_advertisement(&mut out, advertisement);
+            advertisement.vips.iter().map(Entry::pack).collect()
         }
-        Message::Query => out.push(QUERY),
-        Message::Resignation(resignation) => {
-            out.push(RESIGNATION);
-            out.extend(resignation.id.to_be_bytes());
-            out.extend(resignation.vip.0.to_be_bytes());
-            out.extend(resignation.term.to_be_bytes());
-            out.push(u8::from(resignation.successor.is_some()));
-            out.extend(resignation.successor.map_or(0, |id| id.0).to_be_bytes());
-        }
-        Message::Acknowledgement(id) => {
-            out.push(ACKNOWLEDGEMENT);
-            out.extend(id.to_be_bytes());
-        }
-        Message::VoteRequest(request) => {
-            out.push(VOTE_REQUEST);
-            out.extend(request.requested_at.to_be_bytes());
-            put_duration(&mut out, request.valid_for);
-            put_voters(&mut out, &request.voters);
-            put_list(&mut out, &request.addresses, |out, requested| {
-                put_address(out, requested.address);
-                out.extend(requested.vip.0.to_be_bytes());
-                out.extend(requested.term.to_be_bytes());
-            });
-            put_list(&mut out, &request.unused, |out, address| {
-                put_address(out, *address);
-            });
-        }
-        Message::Grant(grant) => {
-            out.push(GRANT);
-            out.extend(grant.requested_at.to_be_bytes());
-            put_duration(&mut out, grant.valid_for);
-            put_list(&mut out, &grant.other_lists, put_voters);
-            put_list(&mut out, &grant.addresses, |out, address| {
-                put_address(out, *address);
-            });
-        }
-    }
-    out
+        _ => Vec::new(),
+    };
+    postcard::to_stdvec(&(VERSION, entries, message)).expect("postcard has all types of a message")
 }
 
 /// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short,
 /// or has a field out of its range.
 pub fn decode(body: &[u8]) -> Result<Message, Reject> {
-    let mut input = Input(body);
-    if input.u8()? != VERSION {
+    let Ok((VERSION, entries, mut message)) =
+        postcard::from_bytes::<(u8, Vec<Entry>, Message)>(body)
+    else {
         return Err(Reject::Malformed);
-    }
-    Ok(match input.u8()? {
-        ADVERTISEMENT => Message::Advertisement(take_advertisement(&mut input)?),
-        QUERY => Message::Query,
-        RESIGNATION => {
-            let id = input.u32()?;
-            let vip = VipId(input.u64()?);
-            let term = input.u32()?;
-            let has_successor = input.bool()?;
-            let successor = MemberId(input.u64()?);
-            Message::Resignation(Resignation {
-                id,
-                vip,
-                term,
-                successor: has_successor.then_some(successor),
-            })
-        }
-        ACKNOWLEDGEMENT => Message::Acknowledgement(input.u32()?),
-        VOTE_REQUEST => Message::VoteRequest(VoteRequest {
-            requested_at: input.u64()?,
-            valid_for: input.duration()?,
-            voters: take_voters(&mut input)?,
-            addresses: input.list(|input| {
-                Ok(RequestedAddress {
-                    address: input.address()?,
-                    vip: VipId(input.u64()?),
-                    term: input.u32()?,
-                })
-            })?,
-            unused: input.list(Input::address)?,
-        }),
-        GRANT => Message::Grant(Grant {
-            requested_at: input.u64()?,
-            valid_for: input.duration()?,
-            other_lists: input.list(take_voters)?,
-            addresses: input.list(Input::address)?,
-        }),
-        _other => return Err(Reject::Malformed),
-    })
-}
-
-fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
-    out.extend(advertisement.sequence.to_be_bytes());
-    out.extend(
-        advertisement
-            .broadcast_sequence
-            .unwrap_or(NO_BROADCAST)
-            .to_be_bytes(),
-    );
-    put_text(out, &advertisement.name);
-    put_text(out, &advertisement.version);
-    out.extend(advertisement.config);
-    put_duration(out, advertisement.interval);
-    put_duration(out, advertisement.hang_timeout);
-    out.extend(advertisement.wall_clock.to_be_bytes());
-    out.push(u8::from(advertisement.leaving));
-    out.extend(advertisement.guard.0);
-    out.push(u8::from(advertisement.guard_runs));
-    out.extend(advertisement.usable_services.to_be_bytes());
-    put_list(out, &advertisement.vips, put_vip);
-    put_list(out, &advertisement.last_seen, |out, seen| {
-        out.extend(seen.member.0.to_be_bytes());
-        put_address(out, seen.address);
-        put_duration(out, seen.age);
-    });
-    let Advertisement {
-        abilities,
-        findings,
-        ..
-    } = advertisement;
-    out.push(abilities.default_routes);
-    out.extend([abilities.awaits_check, abilities.is_busy].map(u8::from));
-    put_ports(out, abilities.closed_ports.as_ref());
-    put_ports(out, Some(&abilities.served_ports));
-    put_list(out, &findings.closed_ports, |out, (member, ports)| {
-        out.extend(member.0.to_be_bytes());
-        put_ports(out, ports.as_ref());
-    });
-    put_list(out, &findings.failed_checks, |out, (member, port)| {
-        out.extend(member.0.to_be_bytes());
-        out.extend(port.0.to_be_bytes());
-    });
-    put_voters(out, &advertisement.voters);
-    out.push(u8::from(advertisement.can_vote));
-}
-
-fn put_voters(out: &mut Vec<u8>, voters: &Voters) {
-    put_list(out, voters.ids(), |out, id| out.extend(id.0.to_be_bytes()));
-}
-
-fn take_voters(input: &mut Input<'_>) -> Result<Voters, Reject> {
-    let ids = input.list(|input| Ok(MemberId(input.u64()?)))?;
-    Ok(ids.into_iter().collect())
-}
-
-/// Writes whether the ports are known, and their list.
-fn put_ports(out: &mut Vec<u8>, ports: Option<&BTreeSet<PortId>>) {
-    out.push(ports.is_some().into());
-    put_list(
-        out,
-        &ports.into_iter().flatten().collect::<Vec<_>>(),
-        |out, port| {
-            out.extend(port.0.to_be_bytes());
-        },
-    );
-}
-
-fn take_ports(input: &mut Input<'_>) -> Result<Option<BTreeSet<PortId>>, Reject> {
-    let is_known = input.bool()?;
-    let ports = input.list(|input| Ok(PortId(input.u32()?)))?;
-    Ok(is_known.then(|| ports.into_iter().collect()))
-}
-
-fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
-    let advertisement = Advertisement {
-        sequence: input.u64()?,
-        broadcast_sequence: Some(input.u64()?).filter(|sequence| *sequence != NO_BROADCAST),
-        name: input.text()?,
-        version: input.text()?,
-        config: input.bytes()?,
-        interval: input.duration()?,
-        hang_timeout: input.duration()?.min(LONGEST_HANG_TIMEOUT),
-        wall_clock: input.u64()?,
-        leaving: input.bool()?,
-        guard: Incarnation(input.bytes()?),
-        guard_runs: input.bool()?,
-        usable_services: input.u16()?,
-        vips: input.list(take_vip)?,
-        last_seen: input.list(|input| {
-            Ok(LastSeen {
-                member: MemberId(input.u64()?),
-                address: input.address()?,
-                age: input.duration()?,
-            })
-        })?,
-        abilities: Abilities {
-            default_routes: input.u8()?,
-            awaits_check: input.bool()?,
-            is_busy: input.bool()?,
-            closed_ports: take_ports(input)?,
-            served_ports: take_ports(input)?.unwrap_or_default(),
-        },
-        findings: Findings {
-            closed_ports: input.list(|input| Ok((MemberId(input.u64()?), take_ports(input)?)))?,
-            failed_checks: input
-                .list(|input| Ok((MemberId(input.u64()?), PortId(input.u32()?))))?,
-        },
-        voters: take_voters(input)?,
-        can_vote: input.bool()?,
     };
-    let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
-    if is_valid {
-        Ok(advertisement)
-    } else {
-        Err(Reject::Malformed)
-    }
-}
-
-fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
-    out.extend(vip.vip.0.to_be_bytes());
-    out.push(vip.state as u8);
-    out.push(vip.effective_priority);
-    let held_for = u32::try_from(vip.held_for.as_millis() / 100).unwrap_or(u32::MAX);
-    // The first flag is the lowest bit.
-    let flags = [
-        vip.position > 0,
-        held_for > 0,
-        vip.claims,
-        vip.objection.is_some(),
-        vip.reported_holder.is_some(),
-        vip.address_answered,
-        vip.pinned,
-        vip.neighbour.is_some(),
-    ];
-    out.push(
-        flags
-            .iter()
-            .rev()
-            .fold(0, |byte, flag| byte << 1 | u8::from(*flag)),
-    );
-    out.extend(vip.term.to_be_bytes());
-    out.extend(vip.mac.0);
-    if vip.position > 0 {
-        out.extend(vip.position.to_be_bytes());
-    }
-    if held_for > 0 {
-        out.extend(held_for.to_be_bytes());
-    }
-    if let Some(holder) = vip.reported_holder {
-        out.extend(holder.member.0.to_be_bytes());
-        out.extend(holder.term.to_be_bytes());
-    }
-    out.extend(vip.reached_backends.to_be_bytes());
-    put_duration(out, vip.backends_reached_ago.unwrap_or(NEVER));
-    if let Some(address) = vip.neighbour {
-        put_address(out, address);
-    }
-    out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
-    // One bit for the ring, two each for the path checks and for their failure, and one each for
-    // the share, the start and the comparison.
-    let failure = vip.path_failure.map_or(0, |failure| failure as u8 + 1);
-    let last_bits =
-        u8::from(vip.serves) << 5 | u8::from(vip.starting) << 6 | u8::from(vip.is_worse) << 7;
-    out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | last_bits);
-    out.push(
-        vip.reaches_gateway
-            .map_or(0, |answers| u8::from(answers) + 1),
-    );
-    out.push(vip.restraint.map_or(0, |reason| reason as u8 + 1));
-    if let Some(Objection {
-        candidate,
-        reason,
-        seconds,
-    }) = vip.objection
-    {
-        out.extend(candidate.0.to_be_bytes());
-        out.push(reason as u8);
-        out.extend(seconds.to_be_bytes());
-    }
-}
-
-fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
-    let vip = VipId(input.u64()?);
-    let state = *VipState::VARIANTS
-        .get(usize::from(input.u8()?))
-        .ok_or(Reject::Malformed)?;
-    let effective_priority = input.u8()?;
-    if effective_priority == 0 {
-        return Err(Reject::Malformed);
-    }
-    let flags = input.u8()?;
-    let [
-        has_position,
-        is_held,
-        claims,
-        has_objection,
-        has_holder,
-        address_answered,
-        pinned,
-        has_neighbour,
-    ] = [0, 1, 2, 3, 4, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
-    let term = input.u32()?;
-    let mac = Mac(input.bytes()?);
-    let position = if has_position { input.u16()? } else { 0 };
-    let held_for = Duration::from_millis(100) * if is_held { input.u32()? } else { 0 };
-    let reported_holder = if has_holder {
-        Some(Holder {
-            member: MemberId(input.u64()?),
-            term: input.u32()?,
-        })
-    } else {
-        None
-    };
-    let reached_backends = input.u16()?;
-    let backends_reached_ago = Some(input.duration()?).filter(|age| *age < NEVER);
-    let neighbour = if has_neighbour {
-        Some(input.address()?)
-    } else {
-        None
-    };
-    let obstacle = match input.u8()? {
-        0 => None,
-        // A newer version may have more causes.
-        number => Some(
-            Cause::VARIANTS
-                .get(usize::from(number) - 1)
-                .copied()
-                .unwrap_or(Cause::Ineligible),
-        ),
-    };
-    let more = input.u8()?;
-    let in_ring = more & 1 == 1;
-    let path = verdict(more >> 1 & 3);
-    let serves = more >> 5 & 1 == 1;
-    let path_failure = [
-        None,
-        Some(PathFailure::Unresolved),
-        Some(PathFailure::Avoided),
-        None,
-    ][usize::from(more >> 3 & 3)];
-    let reaches_gateway = input.u8()?.checked_sub(1).map(|answers| answers > 0);
-    let restraint = input.u8()?.checked_sub(1).map(reason);
-    let objection = if has_objection {
-        Some(Objection {
-            candidate: MemberId(input.u64()?),
-            reason: reason(input.u8()?),
-            seconds: input.u16()?,
-        })
-    } else {
-        None
-    };
-    Ok(VipAdvertisement {
-        vip,
-        state,
-        effective_priority,
-        position,
-        restraint,
-        term,
-        mac,
-        held_for,
-        pinned,
-        claims,
-        starting: more >> 6 & 1 == 1,
-        is_worse: more >> 7 == 1,
-        reaches_gateway,
-        reported_holder,
-        address_answered,
-        reached_backends,
-        backends_reached_ago,
-        neighbour,
-        in_ring,
-        serves,
-        path,
-        path_failure,
-        obstacle,
-        objection,
-    })
-}
-
-/// A newer version may have more reasons.
-fn reason(number: u8) -> Reason {
-    Reason::VARIANTS
-        .get(usize::from(number))
-        .copied()
-        .unwrap_or(Reason::Pending)
-}
-
-fn verdict(number: u8) -> Verdict {
-    Verdict::VARIANTS
-        .get(usize::from(number))
-        .copied()
-        .unwrap_or_default()
-}
-
-/// Writes the length of an address, which is 4 or 16, and its bytes.
-fn put_address(out: &mut Vec<u8>, address: IpAddr) {
-    let octets = super::octets(address);
-    out.push(octets.len() as u8);
-    out.extend(octets);
-}
-
-fn put_list<T>(out: &mut Vec<u8>, items: &[T], put_item: impl Fn(&mut Vec<u8>, &T)) {
-    let items = &items[..items.len().min(MAX_ITEMS)];
-    out.extend((items.len() as u16).to_be_bytes());
-    for item in items {
-        put_item(out, item);
-    }
-}
-
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    let mut length = text.len().min(MAX_TEXT);
-    while !text.is_char_boundary(length) {
-        length -= 1;
-    }
-    out.push(length as u8);
-    out.extend(&text.as_bytes()[..length]);
-}
-
-fn put_duration(out: &mut Vec<u8>, duration: Duration) {
-    out.extend(
-        u32::try_from(duration.as_micros())
-            .unwrap_or(u32::MAX)
-            .to_be_bytes(),
-    );
-}
-
-/// The bytes that are not decoded yet.
-struct Input<'a>(&'a [u8]);
-
-impl Input<'_> {
-    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], Reject> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or(Reject::Malformed)?;
-        self.0 = rest;
-        Ok(*bytes)
-    }
-
-    fn u8(&mut self) -> Result<u8, Reject> {
-        self.bytes().map(u8::from_be_bytes)
-    }
-
-    fn u16(&mut self) -> Result<u16, Reject> {
-        self.bytes().map(u16::from_be_bytes)
-    }
-
-    fn u32(&mut self) -> Result<u32, Reject> {
-        self.bytes().map(u32::from_be_bytes)
-    }
-
-    fn u64(&mut self) -> Result<u64, Reject> {
-        self.bytes().map(u64::from_be_bytes)
-    }
-
-    fn bool(&mut self) -> Result<bool, Reject> {
-        self.u8().map(|byte| byte != 0)
-    }
-
-    fn address(&mut self) -> Result<IpAddr, Reject> {
-        match self.u8()? {
-            4 => self.bytes::<4>().map(IpAddr::from),
-            16 => self.bytes::<16>().map(IpAddr::from),
-            _other => Err(Reject::Malformed),
-        }
-    }
-
-    fn duration(&mut self) -> Result<Duration, Reject> {
-        self.u32()
-            .map(|microseconds| Duration::from_micros(microseconds.into()))
-    }
-
-    fn text(&mut self) -> Result<String, Reject> {
-        let length = usize::from(self.u8()?);
-        let (text, rest) = self.0.split_at_checked(length).ok_or(Reject::Malformed)?;
-        self.0 = rest;
-        let text = std::str::from_utf8(text).map_err(|_| Reject::Malformed)?;
-        let is_valid = length <= MAX_TEXT && !text.chars().any(char::is_control);
-        if is_valid {
-            Ok(text.into())
-        } else {
-            Err(Reject::Malformed)
-        }
-    }
-
-    fn list<T>(
-        &mut self,
-        take_item: impl Fn(&mut Self) -> Result<T, Reject>,
-    ) -> Result<Vec<T>, Reject> {
-        let count = usize::from(self.u16()?);
-        if count > MAX_ITEMS {
+    if let Message::Advertisement(advertisement) = &mut message {
+        advertisement.vips = entries.iter().map(Entry::unpack).collect();
+        advertisement.hang_timeout = advertisement.hang_timeout.min(LONGEST_HANG_TIMEOUT);
+        if !is_valid(advertisement) {
             return Err(Reject::Malformed);
         }
-        (0..count).map(|_| take_item(self)).collect()
+    }
+    Ok(message)
+}
+
+fn is_valid(advertisement: &Advertisement) -> bool {
+    let is_printable = |text: &str| text.len() <= MAX_TEXT && !text.contains(char::is_control);
+    is_printable(&advertisement.name)
+        && is_printable(&advertisement.version)
+        && (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval)
+        && advertisement
+            .vips
+            .iter()
+            .all(|vip| vip.effective_priority > 0)
+}
+
+/// A [`VipAdvertisement`] in fewer bytes. In its own form, the advertisement of 500 VIPs would be over
+/// a third longer, and a cause or a reason that a newer version has added would make it malformed.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    /// As bytes, because an id has no leading zeros that postcard could leave out.
+    vip: [u8; 8],
+    state: VipState,
+    effective_priority: u8,
+    /// The first flag is the lowest bit.
+    flags: u16,
+    term: u32,
+    mac: Mac,
+    position: u16,
+    held_for_tenths: u32,
+    reported_holder: Option<([u8; 8], u32)>,
+    reached_backends: u16,
+    backends_reached_microseconds_ago: Option<u32>,
+    neighbour: Option<IpAddr>,
+    path: Verdict,
+    path_failure: Option<PathFailure>,
+    /// The number of a [`Cause`].
+    obstacle: Option<u8>,
+    /// The number of a [`Reason`], as in `objection`.
+    restraint: Option<u8>,
+    objection: Option<(MemberId, u8, u16)>,
+}
+
+impl Entry {
+    fn pack(vip: &VipAdvertisement) -> Self {
+        let flags = [
+            vip.claims,
+            vip.reaches_gateway.is_some(),
+            vip.reaches_gateway == Some(true),
+            vip.in_ring,
+            vip.serves,
+            vip.pinned,
+            vip.starting,
+            vip.is_worse,
+            vip.address_answered,
+        ];
+        Self {
+            vip: vip.vip.0.to_be_bytes(),
+            state: vip.state,
+            effective_priority: vip.effective_priority,
+            flags: flags
+                .iter()
+                .rev()
+                .fold(0, |bits, flag| bits << 1 | u16::from(*flag)),
+            term: vip.term,
+            mac: vip.mac,
+            position: vip.position,
+            held_for_tenths: u32::try_from(vip.held_for.as_millis() / TENTH.as_millis())
+                .unwrap_or(u32::MAX),
+            reported_holder: vip
+                .reported_holder
+                .map(|holder| (holder.member.0.to_be_bytes(), holder.term)),
+            reached_backends: vip.reached_backends,
+            backends_reached_microseconds_ago: vip
+                .backends_reached_ago
+                .and_then(|age| age.as_micros().try_into().ok()),
+            neighbour: vip.neighbour,
+            path: vip.path,
+            path_failure: vip.path_failure,
+            obstacle: vip.obstacle.map(|cause| cause as u8),
+            restraint: vip.restraint.map(|reason| reason as u8),
+            objection: vip.objection.map(|objection| {
+                (
+                    objection.candidate,
+                    objection.reason as u8,
+                    objection.seconds,
+                )
+            }),
+        }
+    }
+
+    fn unpack(&self) -> VipAdvertisement {
+        let [
+            claims,
+            has_gateway,
+            gateway_answers,
+            in_ring,
+            serves,
+            pinned,
+            starting,
+            is_worse,
+            address_answered,
+        ] = std::array::from_fn(|bit| self.flags >> bit & 1 == 1);
+        // A newer version may have more causes and reasons.
+        let cause = |number: u8| {
+            *Cause::VARIANTS
+                .get(usize::from(number))
+                .unwrap_or(&Cause::Ineligible)
+        };
+        let reason = |number: u8| {
+            *Reason::VARIANTS
+                .get(usize::from(number))
+                .unwrap_or(&Reason::Pending)
+        };
+        VipAdvertisement {
+            vip: VipId(u64::from_be_bytes(self.vip)),
+            state: self.state,
+            effective_priority: self.effective_priority,
+            term: self.term,
+            mac: self.mac,
+            position: self.position,
+            held_for: TENTH * self.held_for_tenths,
+            reported_holder: self.reported_holder.map(|(member, term)| Holder {
+                member: MemberId(u64::from_be_bytes(member)),
+                term,
+            }),
+            reached_backends: self.reached_backends,
+            backends_reached_ago: self
+                .backends_reached_microseconds_ago
+                .map(|age| Duration::from_micros(age.into())),
+            neighbour: self.neighbour,
+            reaches_gateway: has_gateway.then_some(gateway_answers),
+            path: self.path,
+            path_failure: self.path_failure,
+            obstacle: self.obstacle.map(cause),
+            restraint: self.restraint.map(reason),
+            objection: self
+                .objection
+                .map(|(candidate, number, seconds)| Objection {
+                    candidate,
+                    reason: reason(number),
+                    seconds,
+                }),
+            claims,
+            in_ring,
+            serves,
+            pinned,
+            starting,
+            is_worse,
+            address_answered,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use chinthe_core::{
+        Abilities, Findings, Grant, Incarnation, LastSeen, PortId, RequestedAddress, Resignation,
+        VoteRequest, Voters,
+    };
     use proptest::prelude::*;
 
     fn voters() -> Voters {
@@ -697,7 +376,7 @@ mod tests {
 
     /// That version reads a message of this one if the new bytes only follow the old ones.
     #[test]
-    fn the_messages_of_version_0_2_0_are_read_and_written() {
+    fn the_stored_messages_are_read_and_written() {
         let hex = |message: &Message| {
             encode(message)
                 .iter()
@@ -718,6 +397,35 @@ mod tests {
                 .map(|at| u8::from_str_radix(&old[at..at + 2], 16).unwrap());
             assert_eq!(decode(&bytes.collect::<Vec<u8>>()), Ok(message));
         }
+    }
+
+    /// The limits are a tenth above the sizes in version 0.3.0, which were 40 and 48 bytes.
+    #[test]
+    fn the_entry_of_a_vip_at_rest_has_few_bytes() {
+        let holder = VipAdvertisement {
+            vip: VipId(u64::MAX),
+            state: VipState::Active,
+            effective_priority: 101,
+            term: 7,
+            held_for: Duration::from_secs(86_400),
+            reached_backends: 2,
+            backends_reached_ago: Some(Duration::from_secs(2)),
+            neighbour: Some([192, 0, 2, 1].into()),
+            reaches_gateway: Some(true),
+            ..VipAdvertisement::default()
+        };
+        let backup = VipAdvertisement {
+            state: VipState::Backup,
+            held_for: Duration::ZERO,
+            reported_holder: Some(Holder {
+                member: MemberId(u64::MAX),
+                term: 7,
+            }),
+            ..holder
+        };
+        let sizes =
+            [holder, backup].map(|vip| postcard::to_stdvec(&Entry::pack(&vip)).unwrap().len());
+        assert!(sizes[0] <= 44 && sizes[1] <= 52, "{sizes:?}");
     }
 
     #[test]
@@ -756,8 +464,8 @@ mod tests {
 
     #[test]
     fn another_version_is_refused() {
-        assert_eq!(decode(&[VERSION, QUERY]), Ok(Message::Query));
-        assert_eq!(decode(&[2, QUERY]), Err(Reject::Malformed));
+        assert_eq!(decode(&[VERSION, 0, 1]), Ok(Message::Query));
+        assert_eq!(decode(&[2, 0, 1]), Err(Reject::Malformed));
     }
 
     #[test]

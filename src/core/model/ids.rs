@@ -45,7 +45,7 @@ pub struct BackendId(pub u64);
 pub struct CheckId(pub u64);
 
 /// Identifies one address and port of a service in messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortId(pub u32);
 
 impl PortId {

@@ -1,6 +1,8 @@
-//! The messages between nodes, as data. `wire` encodes them.
+//! The messages between nodes, as data. `wire` encodes them with postcard, which
+//! has no names: add new fields and variants at the end.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -24,8 +26,15 @@ pub struct Incarnation(pub [u8; 16]);
 )]
 pub struct Mac(pub [u8; 6]);
 
+/// In the usual notation, such as `02:00:00:00:00:01`.
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+}
+
 /// A message from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     clippy::large_enum_variant,
     reason = "nearly every message is an advertisement"
@@ -46,7 +55,7 @@ pub enum Message {
 }
 
 /// The state of a node. It is sent to all members at every interval, and at once after a change.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Advertisement {
     /// Increases with every advertisement of an incarnation, to any recipient.
     pub sequence: u64,
@@ -76,7 +85,8 @@ pub struct Advertisement {
     pub usable_services: u16,
     /// What else the sender was seen to do.
     pub abilities: Abilities,
-    /// The state of each VIP on the sender.
+    /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
+    #[serde(skip)]
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.
     pub last_seen: Vec<LastSeen>,
@@ -90,7 +100,7 @@ pub struct Advertisement {
 }
 
 /// What a node was seen to do, for the comparison with other nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Abilities {
     /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
     /// to 2.
@@ -106,7 +116,7 @@ pub struct Abilities {
 }
 
 /// The results of a node's path checks, by the member that they concern.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Findings {
     /// The closed ports of each member whose ports the node checks. `None` until all checks have a
     /// result.
@@ -227,7 +237,7 @@ pub struct Holder {
 
 /// The last advertisement that a node has received from a member. Nodes also learn the addresses of
 /// new members from it, long before gossip delivers them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastSeen {
     /// The member.
     pub member: MemberId,
@@ -238,7 +248,7 @@ pub struct LastSeen {
 }
 
 /// A node has released a VIP: its kernel no longer has the address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resignation {
     /// Numbers the resignations of one incarnation. The acknowledgement repeats it.
     pub id: u32,
@@ -251,7 +261,7 @@ pub struct Resignation {
 }
 
 /// A node's request for the votes that it needs to hold VIPs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
     /// Nanoseconds on the sender's clock. The grant repeats it.
     pub requested_at: u64,
@@ -266,7 +276,7 @@ pub struct VoteRequest {
 }
 
 /// An address in a [`VoteRequest`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestedAddress {
     /// The address.
     pub address: IpAddr,
@@ -277,7 +287,7 @@ pub struct RequestedAddress {
 }
 
 /// The answer to a [`VoteRequest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// Repeats the request's value.
     pub requested_at: u64,

@@ -1,19 +1,25 @@
 //! The list of voters. `election/quorum/voters.rs` has the rules for its changes.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::MemberId;
 
 /// The nodes of `[cluster.nodes]` in one node's configuration, in the order of their ids.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "BTreeSet<MemberId>")]
 pub struct Voters(Vec<MemberId>);
+
+impl From<BTreeSet<MemberId>> for Voters {
+    fn from(nodes: BTreeSet<MemberId>) -> Self {
+        Self(nodes.into_iter().collect())
+    }
+}
 
 impl FromIterator<MemberId> for Voters {
     fn from_iter<I: IntoIterator<Item = MemberId>>(nodes: I) -> Self {
-        let mut nodes = Vec::from_iter(nodes);
-        nodes.sort_unstable();
-        nodes.dedup();
-        Self(nodes)
+        BTreeSet::from_iter(nodes).into()
     }
 }
 
