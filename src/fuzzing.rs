@@ -214,7 +214,7 @@ fn run_core(data: &[u8]) {
             1 => Input::HealthChecked {
                 backend,
                 address: Some(address),
-                success: flag,
+                failure: (!(flag)).then_some(chinthe_core::CheckFailure::Refused),
             },
             2 => Input::Listening {
                 service,

@@ -15,10 +15,9 @@ use strum::VariantArray;
 use chinthe_config::{self as config, options::SETTINGS};
 use chinthe_core::Cause;
 use chinthe_report::status::{
-    Backend, BackendTraffic, Check, DaemonCounters, Member, MemberState, ProblemKind, Service,
-    ServiceTraffic, Status, Track, Verdict, Vip,
+    Backend, Check, Member, MemberState, ProblemKind, Service, Status, Track, Verdict, Vip,
 };
-use chinthe_report::telemetry::{Metrics, MetricsFormat, VOCABULARY};
+use chinthe_report::telemetry::{DaemonCounters, Metrics, MetricsFormat, VOCABULARY};
 
 use self::markdown::{Page, shell};
 
@@ -352,24 +351,13 @@ fn example_scrape() -> String {
         vips: vec![Vip {
             holder: Some("e".into()),
             tracks: vec![Track::default()],
-            own_path_checks: vec![("c".into(), true)],
+            own_path_checks: [("c".into(), true)].into(),
             ..Vip::default()
         }],
         services: vec![Service {
             enabled: true,
             is_relayed: true,
-            traffic: ServiceTraffic {
-                rejected: vec![("f", 0)],
-                ..ServiceTraffic::default()
-            },
-            backends: vec![Backend {
-                traffic: BackendTraffic {
-                    connect_failures: vec![("f", 0)],
-                    ends: [("f".into(), 0)].into(),
-                    ..BackendTraffic::default()
-                },
-                ..Backend::default()
-            }],
+            backends: vec![Backend::default()],
             ..Service::default()
         }],
         checks: vec![Check {
@@ -377,13 +365,13 @@ fn example_scrape() -> String {
             health: Verdict::Unknown,
             reason: None,
         }],
-        daemon: DaemonCounters {
-            admin_requests: vec![("/", 200, 0)],
-            ..DaemonCounters::default()
-        },
         ..Status::default()
     };
-    Metrics::new(&config, "").render(MetricsFormat::Text, &status)
+    let daemon = DaemonCounters {
+        admin_requests: vec![("/", 200, 0)],
+        ..DaemonCounters::default()
+    };
+    Metrics::new(&config, "").render(MetricsFormat::Text, &status, &daemon)
 }
 
 /// The metrics in a scrape: name, help and labels.

@@ -4,7 +4,7 @@ use chinthe_core::{BackendAddress, BackendId, BackendSettings};
 use chinthe_wire::backend_id;
 
 use super::file::Section;
-use super::health_check::{self, HealthCheck};
+use super::health_check::{self, HealthCheck, HealthCheckKind};
 use super::options as key;
 use super::report::Findings;
 use super::resolve::unique_names;
@@ -54,6 +54,11 @@ impl Backend {
             fall: check.fall,
             slow_start: check.slow_start,
             has_agent: check.agent.is_some() || check.drain_status.is_some(),
+            has_no_check: check.kind == HealthCheckKind::None,
+            weight: self.weight,
+            is_backup: self.backup,
+            max_connections: self.max_connections,
+            proxy_header: self.proxy_header,
         }
     }
 }

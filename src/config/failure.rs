@@ -2,10 +2,11 @@
 
 use std::fmt::Display;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// An error with the next step for the operator. `Display` shows only the message.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct Failure {
     /// What failed, on what, and why.
@@ -36,32 +37,44 @@ impl Failure {
 /// final line break.
 ///
 /// In this form, errors go from the daemon to a command, and from a new daemon to the old one.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{0}")]
-pub struct ErrorReport(String);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[error("{lines}")]
+pub struct ErrorReport {
+    lines: String,
+    first_message: String,
+}
 
 impl ErrorReport {
-    /// A report whose lines are complete, for example from another process.
+    /// A report that a daemon has printed for a command. All of it counts as one message.
     pub fn from_lines(lines: &str) -> Self {
-        Self(lines.trim_end().to_owned())
+        let lines = lines.trim_end().to_owned();
+        Self {
+            first_message: lines.clone(),
+            lines,
+        }
     }
 
     /// Adds a hint for all errors.
     #[must_use]
     pub fn with_hint(self, hint: &str) -> Self {
-        Self(format!("{self}\nhint: {hint}"))
+        Self {
+            lines: format!("{self}\nhint: {hint}"),
+            ..self
+        }
     }
 
     /// The message of the first error, for logs.
     pub fn first_message(&self) -> &str {
-        let line = self.0.lines().next().unwrap_or_default();
-        line.strip_prefix("error: ").unwrap_or(line)
+        &self.first_message
     }
 }
 
 impl From<Failure> for ErrorReport {
     fn from(Failure { message, hint }: Failure) -> Self {
-        let report = Self(format!("error: {message}"));
+        let report = Self {
+            lines: format!("error: {message}"),
+            first_message: message,
+        };
         match hint {
             Some(hint) => report.with_hint(&hint),
             None => report,
@@ -71,10 +84,14 @@ impl From<Failure> for ErrorReport {
 
 impl FromIterator<Failure> for ErrorReport {
     fn from_iter<I: IntoIterator<Item = Failure>>(failures: I) -> Self {
-        let reports: Vec<String> = failures
+        let join = |first: Self, next: Self| Self {
+            lines: format!("{first}\n{next}"),
+            ..first
+        };
+        failures
             .into_iter()
-            .map(|failure| Self::from(failure).0)
-            .collect();
-        Self(reports.join("\n"))
+            .map(Self::from)
+            .reduce(join)
+            .unwrap_or_default()
     }
 }

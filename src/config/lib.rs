@@ -52,6 +52,7 @@ pub use admin::{Access, Admin, NodePort};
 pub use backends::Backend;
 pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
+pub use chinthe_core::{Balance, ProxyHeader};
 pub use documentation::{example, reference};
 pub use failure::{ErrorReport, Failure};
 pub use file::accepts;
@@ -69,7 +70,7 @@ pub use secret::{
     SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, secret_path,
 };
 pub use secret::{read_secret_from, read_secrets};
-pub use services::{Balance, ConnectionLog, Forward, ProxyHeader, Service, Timeouts, Transport};
+pub use services::{ConnectionLog, Forward, Service, Timeouts, Transport};
 pub use shared_ports::{MAX_SHARED_PORTS, SharedPort};
 pub use spreading::{MAX_SPREAD_PORTS, SpreadPorts, TUNNEL};
 pub use steps::{Expect, Expected, Step};

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Write as _};
 use std::ops::Range;
 
-use super::ErrorReport;
+use super::{ErrorReport, Failure};
 
 /// The longest quote of the file's text in a message, in characters.
 const LONGEST_QUOTE: usize = 60;
@@ -77,7 +77,17 @@ impl Display for Problems {
 
 impl From<Problems> for ErrorReport {
     fn from(problems: Problems) -> Self {
-        Self::from_lines(&problems.to_string())
+        let Problems { file, list } = problems;
+        let failure = |Problem {
+                           line,
+                           column,
+                           message,
+                           hint,
+                       }| Failure {
+            message: format!("{file}:{line}:{column}: {message}"),
+            hint,
+        };
+        list.into_iter().map(failure).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_core::Balance;
 use chinthe_core::ServiceId;
 use chinthe_wire::service_id;
 use ipnet::IpNet;
@@ -105,29 +106,6 @@ pub enum Forward {
     Kernel,
 }
 
-/// `service.balance`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Balance {
-    /// In turn, by weight.
-    #[default]
-    RoundRobin,
-    /// To the backend with the fewest open connections for its weight.
-    LeastConnections,
-    /// Those of one client address to the same backend.
-    Source,
-    /// To the first backend that has not reached its limit.
-    First,
-    /// To the better one of two random backends.
-    Random,
-}
-
-impl Balance {
-    /// Whether the method compares the backends' open connections.
-    pub const fn compares_connections(self) -> bool {
-        matches!(self, Self::LeastConnections | Self::Random)
-    }
-}
-
 /// `service.log`
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConnectionLog {
@@ -138,15 +116,6 @@ pub enum ConnectionLog {
     Connections,
     /// A line for each finished connection in `HAProxy`'s format.
     Tcplog,
-}
-
-/// `service.send_proxy`: the version of the PROXY protocol
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProxyHeader {
-    /// A line of text.
-    V1,
-    /// A binary header.
-    V2,
 }
 
 /// `service.timeout`
@@ -371,7 +340,7 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
                 findings.problem(&service.span_of(key), message, REMOVE_ONE);
             }
         }
-        if service.get(key::SERVICE_BALANCE) != Balance::RoundRobin {
+        if !service.get(key::SERVICE_BALANCE).follows_cycle() {
             let message = "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }

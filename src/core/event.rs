@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::guard::{Reset, VipOrder, VipReport};
 use crate::model::{
-    Advertisement, Advice, BackendId, Cause, CheckId, Incarnation, LinkState, Mac, MemberId,
-    Message, Override, OverrideTarget, Resignation, ResolvedAddress, ServiceId, Time, Transition,
-    Verdict, VerdictChange, VipId,
+    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, Incarnation,
+    LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation, ResolvedAddress,
+    ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
 };
 use crate::paths;
 
@@ -41,23 +41,30 @@ pub enum Input {
         backend: BackendId,
         name: String,
         addresses: Vec<ResolvedAddress>,
+        /// Why the lookup has failed, if it has.
+        failure: Option<String>,
     },
     /// The result of a backend's health check.
     HealthChecked {
         backend: BackendId,
         /// The address that was checked; `None` if the backend's name has none yet.
         address: Option<SocketAddr>,
-        success: bool,
+        /// `None` if the check has succeeded.
+        failure: Option<CheckFailure>,
     },
     /// The same result as several times before. It is not urgent, so it can have waited since `at`.
     HealthRepeated {
         backend: BackendId,
         address: Option<SocketAddr>,
-        success: bool,
+        /// `None` if the check has succeeded.
+        failure: Option<CheckFailure>,
         at: Time,
     },
     /// The result of a `[[check]]` command.
-    CommandChecked { check: CheckId, success: bool },
+    CommandChecked {
+        check: CheckId,
+        failure: Option<CommandFailure>,
+    },
     /// The number in the file of a `[[check]]`. The check succeeds with 0.
     FileChecked { check: CheckId, number: i16 },
     /// Another member's verdicts on a service's backends.
@@ -87,6 +94,8 @@ pub enum Input {
         backend: BackendId,
         address: SocketAddr,
         advice: Advice,
+        /// Set if the agent reports the address as down.
+        failure: Option<CheckFailure>,
     },
     /// A service's listeners started or stopped accepting connections.
     Listening { service: ServiceId, listening: bool },

@@ -2,6 +2,7 @@
 
 use super::{Case, Finding};
 use chinthe_core::Verdict;
+use chinthe_report::status::ProblemText;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let Some(status) = &case.status else {
@@ -31,11 +32,13 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     );
     for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
-        findings.push(if problem.kind.degrades() {
-            Finding::error(message, &problem.hint)
-        } else {
-            Finding::warning(message, &problem.hint)
-        });
+        findings.push(
+            ProblemText {
+                message,
+                ..problem.clone()
+            }
+            .into(),
+        );
     }
     findings
 }

@@ -1,8 +1,9 @@
 //! Whether the kernel can forward connections, for services with `forward = "kernel"`.
 
 use super::{Case, Finding};
-use chinthe_config::Forward;
+use chinthe_config::{Failure, Forward};
 use chinthe_privileged::forwarding::{dropping_chains, missing_for};
+use chinthe_report::status::Problem;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     if case
@@ -15,13 +16,9 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     }
     let mut findings = vec![match missing_for(&case.config, &case.identity.name) {
         None => Finding::ok("the kernel forwards packets"),
-        Some(missing) => Finding::error(
-            format!(
-                "the kernel does not forward connections: {}",
-                missing.reason
-            ),
-            missing.hint,
-        ),
+        Some(missing) => case.finding(&Problem::ForwardingMissing {
+            failure: Failure::new(missing.reason, missing.hint),
+        }),
     }];
     match dropping_chains() {
         Ok(chains) => findings.extend(chains.into_iter().map(|chain| {

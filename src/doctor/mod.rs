@@ -44,7 +44,7 @@ use std::thread;
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
 use chinthe_report::admin::{Target, fetch_status};
-use chinthe_report::status::Status;
+use chinthe_report::status::{Problem, ProblemText, Status};
 
 use self::names::HostWithLimit;
 use self::peers::Peer;
@@ -108,6 +108,21 @@ impl Finding {
     }
 }
 
+impl From<ProblemText> for Finding {
+    fn from(problem: ProblemText) -> Self {
+        let level = if problem.kind.degrades() {
+            Level::Error
+        } else {
+            Level::Warning
+        };
+        Self {
+            level,
+            message: problem.message,
+            hint: problem.hint,
+        }
+    }
+}
+
 impl From<Failure> for Finding {
     fn from(failure: Failure) -> Self {
         Self::error(failure.message, failure.hint.unwrap_or_default())
@@ -142,6 +157,10 @@ struct Case {
 }
 
 impl Case {
+    /// The finding for a problem that a running daemon would report, too.
+    fn finding(&self, problem: &Problem) -> Finding {
+        problem.describe(&self.identity.name).into()
+    }
     /// The VIPs that clients find by ARP or neighbour discovery on an interface of this host.
     fn vips_on_networks(&self) -> impl Iterator<Item = &config::Vip> {
         self.config

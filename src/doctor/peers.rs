@@ -18,15 +18,14 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::names::resolve;
 use super::{Case, Finding};
-use chinthe_config::{Endpoint, Secret, duration_text};
+use chinthe_config::{Endpoint, Secret};
 use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
 use chinthe_peers::PORT;
 use chinthe_privileged::guard::clock;
+use chinthe_report::status::{self, Problem};
 use chinthe_wire::seal::{Channel, Envelope, Keyring, MAX_DATAGRAM, Opened, Reject, Route};
 use chinthe_wire::{member_id, message, random};
 
-/// Messages take some time, and time servers need some to adjust a clock.
-const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 /// How long the nodes have for their answers.
 const PATIENCE: Duration = Duration::from_millis(1300);
 const QUERY_INTERVAL: Duration = Duration::from_millis(250);
@@ -185,74 +184,54 @@ impl Peer {
         let own = case.identity.address;
         let open_firewall =
             "open 7780/udp on both nodes: `sudo chinthe doctor` on each one prints the commands";
-        if let Some(other) = self
+        let has_own_name = self
             .advertisement
             .as_ref()
-            .filter(|other| other.name == case.identity.name)
-        {
-            return Finding::error(
-                format!("{node} has the same name as this node, `{}`", other.name),
-                "give each node its own name: `--node NAME`, or the host name",
-            );
+            .is_some_and(|other| other.name == case.identity.name);
+        let reject = if has_own_name {
+            Some(Reject::Own)
+        } else {
+            self.rejected.filter(|_| !self.answers)
+        };
+        let ip = address.ip().to_string();
+        let peer = status::Peer {
+            name: name.clone(),
+            address: (*name != ip).then_some(ip),
+        };
+        if let Some(problem) = reject.and_then(|reject| Problem::of_refused(peer, reject)) {
+            return case.finding(&problem);
         }
-        match (self.rejected, self.answers, self.arrives) {
-            (Some(Reject::Cluster), false, _) => Finding::error(
-                format!("{node} belongs to another cluster: its `cluster.name` is different"),
-                "use the same configuration file on every node",
-            ),
-            (Some(Reject::Version), false, _) => Finding::error(
-                format!("{node} runs an incompatible version"),
-                "install the same version",
-            ),
-            (Some(_), false, _) => Finding::error(
-                format!("{node} has another secret"),
-                "copy the same secret file to every node, and restart chinthe where it was changed",
-            ),
-            (_, true, true) => Finding::ok(format!(
+        match (self.answers, self.arrives) {
+            (true, true) => Finding::ok(format!(
                 "{node}: runs, has the same secret, and datagrams pass in both directions"
             )),
-            (_, true, false) => Finding::error(
+            (true, false) => Finding::error(
                 format!(
                     "{node}: runs and receives datagrams from here, but none of its own arrive at {own}:{PORT}/udp"
                 ),
                 open_firewall,
             ),
-            (_, false, true) => Finding::error(
+            (false, true) => Finding::error(
                 format!(
                     "{node}: its datagrams arrive here, but it doesn't answer: {address}/udp is blocked in that direction"
                 ),
                 open_firewall,
             ),
-            (_, false, false) if self.is_closed => Finding::warning(
+            (false, false) if self.is_closed => Finding::warning(
                 format!("{node}: chinthe doesn't run there"),
                 "start it, and run `chinthe doctor` again",
             ),
-            (_, false, false) if self.is_switched_on() => Finding::error(
+            (false, false) if self.is_switched_on() => Finding::error(
                 format!("{node}: the machine runs, but nothing answers at {address}/udp"),
                 format!(
                     "a firewall drops the datagrams, or the node has another secret; {open_firewall}"
                 ),
             ),
-            (_, false, false) => Finding::warning(
+            (false, false) => Finding::warning(
                 format!("{node}: no answer from the machine"),
                 "it may be off, or not reachable from here",
             ),
         }
-    }
-
-    fn judge_clock(&self) -> Option<Finding> {
-        let seconds = self.clock_difference.as_secs();
-        let difference = Duration::from_secs(if seconds < 120 {
-            seconds
-        } else {
-            (seconds + 30) / 60 * 60
-        });
-        (difference >= MAX_CLOCK_DIFFERENCE).then(|| {
-            Finding::error(
-                format!("the clocks of node `{}` and this host differ by {}", self.name, duration_text(difference)),
-                "start chrony or systemd-timesyncd on both; log times and the end of `--for` depend on the clock",
-            )
-        })
     }
 
     /// Whether the machine has answered an ARP request of this host.
@@ -304,7 +283,13 @@ fn named_peers(case: &Case) -> Vec<Peer> {
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let judge = |peer: &Peer| [Some(peer.judge(case)), peer.judge_clock()];
+    let judge = |peer: &Peer| {
+        [
+            Some(peer.judge(case)),
+            Problem::of_clock(&peer.name, peer.clock_difference)
+                .map(|problem| case.finding(&problem)),
+        ]
+    };
     case.peers.iter().flat_map(judge).flatten().collect()
 }
 

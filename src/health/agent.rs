@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::time::Instant;
 
 use super::conversation::Conversation;
-use super::{HealthCheckFailure, connection};
+use super::{CheckFailure, connection};
 use chinthe_config::AgentCheck;
 use chinthe_core::{Advice, BackendId};
 
@@ -19,19 +19,13 @@ pub struct AgentReport {
     pub address: SocketAddr,
     /// The state and weight that the agent asks for.
     pub advice: Advice,
-    /// The limit of connections that replaces the backend's own, if the agent has named one. 0 for
-    /// no limit.
-    pub max_connections: Option<usize>,
     /// Why the backend is down, if the agent reports that.
     pub reason: Option<String>,
 }
 
 /// The first line that the agent of the server at `address` sends. As in haproxy, a line without
 /// its end doesn't count.
-pub(super) async fn read_line(
-    agent: &AgentCheck,
-    address: IpAddr,
-) -> Result<String, HealthCheckFailure> {
+pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<String, CheckFailure> {
     let deadline = Instant::now() + agent.interval;
     let address = SocketAddr::new(agent.address.unwrap_or(address), agent.port);
     let stream = connection::until(deadline, connection::open(address)).await?;
@@ -55,7 +49,7 @@ pub(super) struct Agent {
     /// The share of its configured weight that the backend gets.
     percent: u16,
     is_drained: bool,
-    pub(super) max_connections: Option<usize>,
+    max_connections: Option<u32>,
     /// Why the backend is down.
     pub(super) down: Option<String>,
 }
@@ -111,6 +105,7 @@ impl Agent {
         Advice {
             is_down: self.down.is_some(),
             percent,
+            max_connections: self.max_connections,
         }
     }
 }
@@ -147,7 +142,15 @@ mod tests {
             ("ready 999999% x% %", false, 50),
         ] {
             agent.apply(line);
-            assert_eq!(agent.advice(), Advice { is_down, percent }, "{line}");
+            assert_eq!(
+                agent.advice(),
+                Advice {
+                    is_down,
+                    percent,
+                    ..agent.advice()
+                },
+                "{line}"
+            );
         }
         agent.apply("fail#  no\u{1b} disk ");
         assert_eq!(agent.down.as_deref(), Some("fail, no disk"));

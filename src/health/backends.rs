@@ -12,12 +12,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::agent::{self, Agent, AgentReport};
 use super::closed_ports::ClosedPorts;
+use super::failure::of_io_error;
 use super::names::{Addresses, Known};
 use super::probe::Probe;
 use super::steps::Passed;
-use super::{CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, commands};
+use super::{CheckFailure, CommandFailure, HealthReport, Reporter, Task, commands};
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
-use chinthe_core::{Advice, BackendId, Health, Verdict};
+use chinthe_core::{Advice, BackendId};
 
 /// The shortest time between two requested checks of an address, however often the driver requests
 /// one.
@@ -68,17 +69,28 @@ pub struct HealthCheckResult {
     /// The address that was checked; `None` if the backend's name has no address.
     pub address: Option<SocketAddr>,
     /// How long the check took.
-    pub outcome: Result<Duration, HealthCheckFailure>,
+    pub outcome: Result<Duration, CheckFailure>,
     /// When the check has ended, if its result is not urgent: the check was not requested, and has
-    /// only repeated `rise` or `fall` equal results.
+    /// only repeated the result before it and the core's verdict.
     pub repeated_at: Option<std::time::Instant>,
+}
+
+/// The addresses of a backend that are down. `None` stands for a name without an address.
+pub(super) type Down = Vec<Option<SocketAddr>>;
+
+/// What the control loop has passed to the checks of one backend.
+#[derive(Default)]
+struct Orders {
+    /// Counts the requests for a check at once.
+    requests: u64,
+    down: Down,
 }
 
 /// The running or paused health checks of one backend.
 pub(super) struct BackendCheck {
     pub(super) target: Arc<Target>,
     addresses: Addresses,
-    requested: watch::Sender<()>,
+    orders: watch::Sender<Orders>,
     pub(super) closed_ports: ClosedPorts,
     /// `None` while paused.
     task: Option<Task>,
@@ -101,7 +113,7 @@ impl BackendCheck {
         let mut check = Self {
             target: Arc::new(target),
             addresses,
-            requested: watch::Sender::new(()),
+            orders: watch::Sender::default(),
             closed_ports: ClosedPorts::default(),
             task: None,
         };
@@ -110,7 +122,12 @@ impl BackendCheck {
     }
 
     pub(super) fn check_now(&self) {
-        self.requested.send_replace(());
+        self.orders.send_modify(|orders| orders.requests += 1);
+    }
+
+    pub(super) fn set_down(&self, down: Down) {
+        self.orders
+            .send_if_modified(|orders| std::mem::replace(&mut orders.down, down) != orders.down);
     }
 
     pub(super) fn set_paused(&mut self, paused: bool, report: &Reporter) {
@@ -126,7 +143,7 @@ impl BackendCheck {
             target: Arc::clone(&self.target),
             address: self.target.endpoint.known(),
             known: self.addresses.known.clone(),
-            requested: self.requested.subscribe(),
+            orders: self.orders.subscribe(),
             closed_ports: self.closed_ports.clone(),
             report: Arc::clone(report),
             first_at: Instant::now() + delay,
@@ -138,12 +155,12 @@ impl BackendCheck {
     }
 }
 
-/// The step of the common schedule that is nearest to the end of a pause that begins now.
-fn end_of_pause(pause: Duration) -> Instant {
+/// The step of the common schedule that is nearest to the end of a pause.
+fn end_of_pause(began_at: Instant, pause: Duration) -> Instant {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let start = *START;
     let step = (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1));
-    let latest = Instant::now() + pause + step / 2;
+    let latest = began_at + pause + step / 2;
     latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
 }
 
@@ -157,8 +174,6 @@ async fn check_all_addresses(mut check: AddressCheck) {
             addresses.insert(None);
         }
         tasks.retain(|address, _| addresses.contains(address));
-        // An earlier request does not concern a new address, whose first check begins now.
-        check.requested.mark_unchanged();
         for address in addresses {
             tasks.entry(address).or_insert_with(|| {
                 Task::spawn(
@@ -183,7 +198,7 @@ struct AddressCheck {
     /// `None` while the backend's name has no address.
     address: Option<SocketAddr>,
     known: watch::Receiver<Known>,
-    requested: watch::Receiver<()>,
+    orders: watch::Receiver<Orders>,
     closed_ports: ClosedPorts,
     report: Reporter,
     first_at: Instant,
@@ -194,21 +209,16 @@ impl AddressCheck {
         let backend = self.target.id;
         let address = self.address;
         sleep_until(self.first_at).await;
-        self.requested.mark_unchanged();
+        // An earlier request is met by the first check, which begins now.
+        let mut requests = self.orders.borrow().requests;
         let advisers = Arc::new(Mutex::new(Advisers::default()));
         let _agent = self.start_agent(&advisers);
         let mut may_repeat_at = Instant::now();
-        let mut health = Health::new(self.target.check.rise, self.target.check.fall);
-        // The latest result, and how often it has come since it was new or requested.
+        // The latest result, unless a check was requested since.
         let mut last = None;
-        let mut equal_results = 0_u32;
         loop {
             let started_at = Instant::now();
-            let drain_status = self
-                .target
-                .check
-                .drain_status
-                .filter(|_| health.verdict() != Verdict::Down);
+            let drain_status = self.target.check.drain_status.filter(|_| !self.is_down());
             // In a box, so that a task that waits for its interval is small.
             let outcome = Box::pin(self.run(drain_status)).await;
             if let Ok(passed) = outcome
@@ -219,43 +229,48 @@ impl AddressCheck {
                 });
             }
             let outcome = outcome.map(|_| started_at.elapsed());
-            health.record(outcome.is_ok());
-            // A result that contradicts the verdict is confirmed soon, so that `rise` and `fall`
-            // take little time.
-            let pause = match (health.verdict() == Verdict::Down, outcome.is_err()) {
-                (false, false) => self.target.check.interval,
-                (true, true) => self.target.check.interval_down,
-                (false, true) | (true, false) => self.target.check.interval_fast,
-            };
-            let is_equal = last.replace(outcome.is_ok()) == Some(outcome.is_ok());
-            equal_results = if is_equal {
-                equal_results.saturating_add(1)
-            } else {
-                1
-            };
-            let needed = if outcome.is_ok() {
-                self.target.check.rise
-            } else {
-                self.target.check.fall
-            };
-            let repeated_at = (equal_results > needed).then(std::time::Instant::now);
+            let success = outcome.is_ok();
+            let ended_at = Instant::now();
+            let is_repeated = last.replace(success) == Some(success) && success != self.is_down();
+            let repeated_at = is_repeated.then(|| ended_at.into_std());
             (self.report)(HealthReport::Backend(HealthCheckResult {
                 backend,
                 address,
                 outcome,
                 repeated_at,
             }));
-            tokio::select! {
-                () = sleep_until(end_of_pause(pause)) => {}
-                // Not counted from a regular check: a hand-over waits for the requested one.
-                _ = self.requested.changed() => {
-                    if Instant::now() < may_repeat_at {
-                        sleep_until(may_repeat_at).await;
-                    }
-                    may_repeat_at = Instant::now() + MIN_INTERVAL;
-                    last = None;
+
+            // The core's verdict on this result arrives during the pause, and can change its length.
+            while self.orders.borrow_and_update().requests == requests {
+                tokio::select! {
+                    () = sleep_until(end_of_pause(ended_at, self.pause_after(success))) => break,
+                    Ok(()) = self.orders.changed() => {}
                 }
             }
+            let latest_request = self.orders.borrow().requests;
+            if std::mem::replace(&mut requests, latest_request) != latest_request {
+                // Not counted from a regular check: a hand-over waits for the requested one.
+                if Instant::now() < may_repeat_at {
+                    sleep_until(may_repeat_at).await;
+                }
+                may_repeat_at = Instant::now() + MIN_INTERVAL;
+                last = None;
+            }
+        }
+    }
+
+    fn is_down(&self) -> bool {
+        self.orders.borrow().down.contains(&self.address)
+    }
+
+    /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
+    /// little time.
+    fn pause_after(&self, success: bool) -> Duration {
+        let check = &self.target.check;
+        match (self.is_down(), success) {
+            (false, true) => check.interval,
+            (true, false) => check.interval_down,
+            (false, false) | (true, true) => check.interval_fast,
         }
     }
 
@@ -298,12 +313,11 @@ impl AddressCheck {
                 percent,
                 ..agent.advice()
             },
-            max_connections: agent.max_connections,
             reason: agent.down.clone(),
         }));
     }
 
-    async fn run(&mut self, drain_status: Option<u16>) -> Result<Passed, HealthCheckFailure> {
+    async fn run(&mut self, drain_status: Option<u16>) -> Result<Passed, CheckFailure> {
         if let Some(address) = self.address {
             self.closed_ports.check(address).await?;
         }
@@ -315,9 +329,9 @@ impl AddressCheck {
             let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);
             let _ = tokio::time::timeout(timeout, self.known.wait_for(has_none)).await;
             // The lookup needs a socket, too.
-            return match TcpSocket::new_v4().map_err(HealthCheckFailure::from) {
-                Err(HealthCheckFailure::Resources) => Err(HealthCheckFailure::Resources),
-                _ => Err(HealthCheckFailure::Resolve),
+            return match TcpSocket::new_v4().map_err(of_io_error) {
+                Err(CheckFailure::Resources) => Err(CheckFailure::Resources),
+                _ => Err(CheckFailure::Resolve),
             };
         };
         match &check.kind {
@@ -351,7 +365,7 @@ async fn run_command(
     target: &Target,
     command: &[String],
     address: SocketAddr,
-) -> Result<(), HealthCheckFailure> {
+) -> Result<(), CheckFailure> {
     let [service, backend] = &target.name;
     let environment = [
         ("CHINTHE_SERVICE", service.clone()),
@@ -364,7 +378,7 @@ async fn run_command(
         ("HAPROXY_SERVER_PORT", address.port().to_string()),
     ];
     match commands::run(command, &environment, target.check.timeout).await {
-        Err(CommandFailure::Resources) => Err(HealthCheckFailure::Resources),
-        outcome => Ok(outcome?),
+        Err(CommandFailure::Resources) => Err(CheckFailure::Resources),
+        outcome => outcome.map_err(CheckFailure::Command),
     }
 }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{HealthCheckFailure, datagrams};
+use super::{CheckFailure, datagrams};
 
 /// So many empty datagrams, each with this time for a refusal, span two reports of the host.
 const PROBES: usize = 11;
@@ -27,16 +27,14 @@ impl ClosedPorts {
     }
 
     /// Fails while the port stays closed. Returns at once if it has not been closed.
-    pub(super) async fn check(&self, address: SocketAddr) -> Result<(), HealthCheckFailure> {
+    pub(super) async fn check(&self, address: SocketAddr) -> Result<(), CheckFailure> {
         if !self.addresses().remove(&address) {
             return Ok(());
         }
         for _ in 0..PROBES {
             let outcome = match datagrams::probe(address, PROBE_TIME).await {
                 // A client has got the host's report.
-                Ok(false) if self.addresses().contains(&address) => {
-                    Err(HealthCheckFailure::Refused)
-                }
+                Ok(false) if self.addresses().contains(&address) => Err(CheckFailure::Refused),
                 outcome => outcome,
             };
             if outcome.inspect_err(|_| self.add(address))? {

@@ -19,58 +19,20 @@ use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use super::output::{LastLines, Output};
+use super::output::Output;
+use chinthe_core::{CommandFailure, LastLines};
 
 /// The time from `SIGTERM` to `SIGKILL` for a command that exceeds its timeout.
 const GRACE: Duration = Duration::from_secs(2);
 /// With these variables, a command could report to systemd in the name of the node.
 const SYSTEMD_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
-/// Why a command or another `[[check]]` failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CommandFailure {
-    /// The command ended with a status other than 0.
-    #[error("exit status {0}{1}")]
-    Status(i32, LastLines),
-    /// A signal ended the command.
-    #[error("killed by signal {0}{1}")]
-    Signal(i32, LastLines),
-    /// The command was killed because it took too long.
-    #[error("no result within the check's `timeout`{0}")]
-    Timeout(LastLines),
-    /// The command did not start.
-    #[error("the command can't be started: {}", start_error(*.0))]
-    Start(io::ErrorKind),
-    /// This node has no file descriptor, process or memory left. The checked service may be
-    /// healthy.
-    #[error("resources")]
-    Resources,
-    /// Other users can change this part of the command's path, so the daemon does not run it.
-    #[error("others can write `{}`: `chmod go-w` on it allows the command", .0.display())]
-    Writable(PathBuf),
-    /// The checked server has failed, for this reason.
-    #[error("{0}")]
-    Server(String),
-    /// The checked process does not run.
-    #[error("no process has the name `{0}`")]
-    NoProcess(String),
-    /// The checked interface is not usable.
-    #[error("the interface `{0}` is missing, is down, or has no carrier")]
-    LinkDown(String),
-    /// The checked file has a number other than 0.
-    #[error("the file has the number {0}")]
-    Number(i16),
-    /// The checked file can't be read.
-    #[error("the file can't be read: {0}")]
-    Unreadable(io::ErrorKind),
-}
-
-fn start_error(error: io::ErrorKind) -> String {
-    match error {
+fn start_failure(error: io::ErrorKind) -> CommandFailure {
+    CommandFailure::Start(match error {
         io::ErrorKind::NotFound => "there is no such file".into(),
         io::ErrorKind::PermissionDenied => "it is not executable for chinthe".into(),
         error => error.to_string(),
-    }
+    })
 }
 
 /// Runs a command without a shell, with additions to its environment. If it exceeds the time limit,
@@ -82,7 +44,7 @@ pub(super) async fn run(
 ) -> Result<(), CommandFailure> {
     match timeout(limit, find_writable_file(command)).await {
         Ok(Ok(None)) => {}
-        Ok(Ok(Some(file))) => return Err(CommandFailure::Writable(file)),
+        Ok(Ok(Some(file))) => return Err(CommandFailure::Writable(file.display().to_string())),
         Ok(Err(_no_thread)) => return Err(CommandFailure::Resources),
         // The file system is a network mount that doesn't answer.
         Err(_elapsed) => return Err(CommandFailure::Timeout(LastLines::default())),
@@ -95,14 +57,14 @@ pub(super) async fn run(
             Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => {
                 CommandFailure::Resources
             }
-            _ => CommandFailure::Start(error.kind()),
+            _ => start_failure(error.kind()),
         })?;
     match output
         .read_during(timeout(limit, running.child.wait()))
         .await
     {
         Ok(Ok(status)) => result_of(status, output.finish()),
-        Ok(Err(error)) => Err(CommandFailure::Start(error.kind())),
+        Ok(Err(error)) => Err(start_failure(error.kind())),
         Err(_elapsed) => {
             let group = running.group();
             kill(group, Signal::TERM);
@@ -283,10 +245,10 @@ mod tests {
             Err(CommandFailure::Signal(9, LastLines::default()))
         );
         let missing = run(&command(&["/nonexistent/program"]), &[], LONG).await;
-        assert_eq!(missing, Err(CommandFailure::Start(io::ErrorKind::NotFound)));
+        assert_eq!(missing, Err(start_failure(io::ErrorKind::NotFound)));
         assert_eq!(
             run(&[], &[], LONG).await,
-            Err(CommandFailure::Start(io::ErrorKind::InvalidInput))
+            Err(start_failure(io::ErrorKind::InvalidInput))
         );
     }
 
@@ -310,8 +272,14 @@ mod tests {
         let path = script.to_str().unwrap();
         for (mode, expected) in [
             (0o755, Ok(())),
-            (0o775, Err(CommandFailure::Writable(script.clone()))),
-            (0o757, Err(CommandFailure::Writable(script.clone()))),
+            (
+                0o775,
+                Err(CommandFailure::Writable(script.display().to_string())),
+            ),
+            (
+                0o757,
+                Err(CommandFailure::Writable(script.display().to_string())),
+            ),
         ] {
             std::fs::set_permissions(&script, std::fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(
@@ -411,7 +379,10 @@ mod tests {
         .await;
         assert_eq!(
             outcome,
-            Err(CommandFailure::Status(1, LastLines::of(b"started")))
+            Err(CommandFailure::Status(
+                1,
+                crate::output::last_lines(b"started")
+            ))
         );
         std::fs::write(pid.path(), "").unwrap();
         pid.wait_for_pid().await;

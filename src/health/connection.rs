@@ -9,7 +9,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::conversation::Conversation;
-use super::{HealthCheckFailure, http, tls};
+use super::failure::of_io_error;
+use super::{CheckFailure, http, tls};
 use chinthe_config::{HealthCheck, ProxyHeader};
 use chinthe_wire::proxy_header;
 
@@ -21,11 +22,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Fails with a timeout if `work` has not ended at `deadline`.
 pub(super) async fn until<T>(
     deadline: Instant,
-    work: impl Future<Output = Result<T, HealthCheckFailure>>,
-) -> Result<T, HealthCheckFailure> {
+    work: impl Future<Output = Result<T, CheckFailure>>,
+) -> Result<T, CheckFailure> {
     timeout_at(deadline, work)
         .await
-        .unwrap_or(Err(HealthCheckFailure::Timeout))
+        .unwrap_or(Err(CheckFailure::Timeout))
 }
 
 /// Connects with SYN, SYN-ACK and RST.
@@ -33,27 +34,29 @@ pub(super) async fn until<T>(
 /// The connection is never established for the backend, whose `accept` does not return. `HAProxy`
 /// does the same: without quick acknowledgements the kernel delays the last segment of the
 /// handshake, and with a linger time of zero the close sends a reset instead.
-pub(super) async fn handshake(address: SocketAddr) -> Result<(), HealthCheckFailure> {
+pub(super) async fn handshake(address: SocketAddr) -> Result<(), CheckFailure> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
     } else {
         TcpSocket::new_v6()
     };
-    handshake_with(socket?, address).await
+    handshake_with(socket.map_err(of_io_error)?, address).await
 }
 
 /// A [`handshake`] with a socket that has further options.
 pub(super) async fn handshake_with(
     socket: TcpSocket,
     address: SocketAddr,
-) -> Result<(), HealthCheckFailure> {
-    SockRef::from(&socket).set_tcp_quickack(false)?;
-    socket.set_zero_linger()?;
+) -> Result<(), CheckFailure> {
+    SockRef::from(&socket)
+        .set_tcp_quickack(false)
+        .map_err(of_io_error)?;
+    socket.set_zero_linger().map_err(of_io_error)?;
     let connection = socket
         .connect(address)
         .await
-        .map_err(|error| match error.into() {
-            HealthCheckFailure::Closed => HealthCheckFailure::Refused,
+        .map_err(|error| match of_io_error(error) {
+            CheckFailure::Closed => CheckFailure::Refused,
             failure => failure,
         })?;
     refuse_own_socket(connection, address).map(drop)
@@ -79,7 +82,7 @@ impl Session<'_> {
         &self,
         port: u16,
         is_encrypted: bool,
-    ) -> Result<Conversation, HealthCheckFailure> {
+    ) -> Result<Conversation, CheckFailure> {
         let connect = self.connect(port, is_encrypted);
         let (stream, since) = match self.check.connect_timeout {
             Some(limit) => (
@@ -99,16 +102,18 @@ impl Session<'_> {
         &self,
         port: u16,
         is_encrypted: bool,
-    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+    ) -> Result<Box<dyn Stream>, CheckFailure> {
         let address = SocketAddr::new(self.address, port);
         let mut stream = open(address).await?;
         let header = match self.check.proxy_header {
             // Postfix refuses `PROXY UNKNOWN`.
-            Some(ProxyHeader::V1) => proxy_header::version_1(Some((stream.local_addr()?, address))),
+            Some(ProxyHeader::V1) => {
+                proxy_header::version_1(Some((stream.local_addr().map_err(of_io_error)?, address)))
+            }
             Some(ProxyHeader::V2) => proxy_header::version_2(None),
             None => Vec::new(),
         };
-        stream.write_all(&header).await?;
+        stream.write_all(&header).await.map_err(of_io_error)?;
         if is_encrypted {
             self.encrypt(Box::new(stream)).await
         } else {
@@ -120,7 +125,7 @@ impl Session<'_> {
     pub(super) async fn encrypt(
         &self,
         stream: Box<dyn Stream>,
-    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+    ) -> Result<Box<dyn Stream>, CheckFailure> {
         let name = self
             .check
             .tls
@@ -139,22 +144,29 @@ impl Session<'_> {
 ///
 /// A server can answer and reset the connection before this thread sees that it was established.
 /// The answer is then still readable, but tokio's `connect` would drop it.
-pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
+pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, CheckFailure> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM.nonblocking(),
         None,
-    )?;
+    )
+    .map_err(of_io_error)?;
     // A request that follows a PROXY header must not wait for an acknowledgement.
-    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_nodelay(true).map_err(of_io_error)?;
     match socket.connect(&address.into()) {
-        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error.into()),
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => {
+            return Err(of_io_error(error));
+        }
         _ => {}
     }
-    let connection = TcpStream::from_std(socket.into())?;
-    connection.writable().await?;
-    match connection.take_error()?.map(HealthCheckFailure::from) {
-        None | Some(HealthCheckFailure::Closed) => refuse_own_socket(connection, address),
+    let connection = TcpStream::from_std(socket.into()).map_err(of_io_error)?;
+    connection.writable().await.map_err(of_io_error)?;
+    match connection
+        .take_error()
+        .map_err(of_io_error)?
+        .map(of_io_error)
+    {
+        None | Some(CheckFailure::Closed) => refuse_own_socket(connection, address),
         Some(failure) => Err(failure),
     }
 }
@@ -170,11 +182,11 @@ pub(super) fn close_later(end: impl Future<Output = ()> + Send + 'static) {
 fn refuse_own_socket(
     connection: TcpStream,
     address: SocketAddr,
-) -> Result<TcpStream, HealthCheckFailure> {
-    if connection.local_addr()? == address {
+) -> Result<TcpStream, CheckFailure> {
+    if connection.local_addr().map_err(of_io_error)? == address {
         // No program listens on this local port, and the kernel chose the same port for our end:
         // the socket is connected to itself (TCP simultaneous open).
-        return Err(HealthCheckFailure::Refused);
+        return Err(CheckFailure::Refused);
     }
     Ok(connection)
 }

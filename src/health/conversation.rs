@@ -5,8 +5,9 @@ use std::task::Poll;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
-use super::HealthCheckFailure;
+use super::CheckFailure;
 use super::connection::{Session, Stream, close_later, until};
+use super::failure::{of_io_error, wrong_answer};
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(super) const LONGEST_ANSWER: usize = 16 * 1024;
@@ -16,7 +17,7 @@ pub(super) struct Conversation {
     /// What the backend has sent since this side last sent something.
     answer: Vec<u8>,
     /// Why no further bytes arrive.
-    end: Option<HealthCheckFailure>,
+    end: Option<CheckFailure>,
     /// Every operation fails after this time.
     deadline: Instant,
 }
@@ -31,20 +32,17 @@ impl Conversation {
         }
     }
 
-    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), HealthCheckFailure> {
+    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), CheckFailure> {
         self.answer.clear();
         let write = async {
-            self.stream.write_all(bytes).await?;
-            Ok(self.stream.flush().await?)
+            self.stream.write_all(bytes).await.map_err(of_io_error)?;
+            self.stream.flush().await.map_err(of_io_error)
         };
         until(self.deadline, write).await
     }
 
     /// Continues with TLS.
-    pub(super) async fn encrypt(
-        &mut self,
-        session: &Session<'_>,
-    ) -> Result<(), HealthCheckFailure> {
+    pub(super) async fn encrypt(&mut self, session: &Session<'_>) -> Result<(), CheckFailure> {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         self.stream = until(self.deadline, session.encrypt(plain)).await?;
         Ok(())
@@ -64,7 +62,7 @@ impl Conversation {
         &mut self,
         limit: usize,
         judge: impl Fn(&[u8], bool) -> Poll<T>,
-    ) -> Result<T, HealthCheckFailure> {
+    ) -> Result<T, CheckFailure> {
         loop {
             let is_whole = self.end.is_some() || self.answer.len() >= limit;
             if !self.answer.is_empty()
@@ -73,15 +71,15 @@ impl Conversation {
                 return Ok(result);
             }
             if is_whole {
-                return Err(self.end.clone().unwrap_or(HealthCheckFailure::Closed));
+                return Err(self.end.clone().unwrap_or(CheckFailure::Closed));
             }
             let mut room = (&mut self.stream).take((limit - self.answer.len()) as u64);
             self.answer.reserve(1024);
             self.end = match timeout_at(self.deadline, room.read_buf(&mut self.answer)).await {
-                Ok(Ok(0)) => Some(HealthCheckFailure::Closed),
+                Ok(Ok(0)) => Some(CheckFailure::Closed),
                 Ok(Ok(_)) => None,
-                Ok(Err(error)) => Some(error.into()),
-                Err(_elapsed) => return Err(HealthCheckFailure::Timeout),
+                Ok(Err(error)) => Some(of_io_error(error)),
+                Err(_elapsed) => return Err(CheckFailure::Timeout),
             };
         }
     }
@@ -91,7 +89,7 @@ impl Conversation {
     pub(super) async fn receive(
         &mut self,
         is_complete: impl Fn(&[u8]) -> bool,
-    ) -> Result<&[u8], HealthCheckFailure> {
+    ) -> Result<&[u8], CheckFailure> {
         let judge = |answer: &[u8], _| {
             if is_complete(answer) {
                 Poll::Ready(())
@@ -115,8 +113,8 @@ impl Conversation {
     }
 
     /// The failure for an answer that is not the right one.
-    pub(super) fn unexpected(&self) -> HealthCheckFailure {
-        HealthCheckFailure::answer(&self.answer)
+    pub(super) fn unexpected(&self) -> CheckFailure {
+        wrong_answer(&self.answer)
     }
 
     /// Ends the connection in an orderly way, because some servers log or count the others.

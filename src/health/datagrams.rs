@@ -8,7 +8,8 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::HealthCheckFailure;
+use super::CheckFailure;
+use super::failure::{of_io_error, wrong_answer};
 use chinthe_config::{Expect, Expected, Step};
 use chinthe_wire::path_check;
 
@@ -24,17 +25,17 @@ pub(super) async fn exchange(
     address: SocketAddr,
     steps: &[Step],
     limit: Duration,
-) -> Result<(), HealthCheckFailure> {
+) -> Result<(), CheckFailure> {
     let socket = connect(address).await?;
     // A UDP server sends nothing before a first datagram, and only a datagram shows a closed port.
     if !matches!(steps.first(), Some(Step::Send(_))) {
-        socket.send(&[]).await?;
+        socket.send(&[]).await.map_err(of_io_error)?;
     }
     let mut answer = None;
     for step in steps {
         match step {
             Step::Send(bytes) => {
-                socket.send(bytes).await?;
+                socket.send(bytes).await.map_err(of_io_error)?;
                 answer = None;
             }
             Step::Expect(Expect {
@@ -44,12 +45,12 @@ pub(super) async fn exchange(
             }) => {
                 let bytes = match answer {
                     Some(bytes) => bytes,
-                    None => receive(&socket).await?,
+                    None => receive(&socket).await.map_err(of_io_error)?,
                 };
                 if pattern.is_match(&bytes) == *is_negated
                     || min_bytes.is_some_and(|least| bytes.len() < least)
                 {
-                    return Err(HealthCheckFailure::answer(&bytes));
+                    return Err(wrong_answer(&bytes));
                 }
                 answer = Some(bytes);
             }
@@ -61,29 +62,31 @@ pub(super) async fn exchange(
     if answer.is_none()
         && let Ok(Err(error)) = timeout(REFUSAL_TIME.min(limit / 2), receive(&socket)).await
     {
-        return Err(error.into());
+        return Err(of_io_error(error));
     }
     Ok(())
 }
 
 /// Sends an empty datagram. Returns whether an answer arrives within `time`. Fails if the host
 /// refuses the datagram.
-pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, HealthCheckFailure> {
+pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, CheckFailure> {
     let socket = connect(address).await?;
-    socket.send(&[]).await?;
+    socket.send(&[]).await.map_err(of_io_error)?;
     timeout(time, receive(&socket))
         .await
-        .map_or(Ok(false), |answer| Ok(answer.map(|_| true)?))
+        .map_or(Ok(false), |answer| {
+            answer.map(|_| true).map_err(of_io_error)
+        })
 }
 
 /// Sends the datagram of a path check, and waits for the reply of the proxy.
-pub(super) async fn check_path(
-    socket: UdpSocket,
-    address: SocketAddr,
-) -> Result<(), HealthCheckFailure> {
-    socket.connect(address).await?;
-    socket.send(path_check::QUESTION).await?;
-    Ok(receive(&socket).await.map(drop)?)
+pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result<(), CheckFailure> {
+    socket.connect(address).await.map_err(of_io_error)?;
+    socket
+        .send(path_check::QUESTION)
+        .await
+        .map_err(of_io_error)?;
+    receive(&socket).await.map(drop).map_err(of_io_error)
 }
 
 /// The source address with which the kernel chooses one for packets to `address`.
@@ -95,9 +98,11 @@ pub(super) fn any_address(address: SocketAddr) -> IpAddr {
     }
 }
 
-async fn connect(address: SocketAddr) -> Result<UdpSocket, HealthCheckFailure> {
-    let socket = UdpSocket::bind((any_address(address), 0)).await?;
-    socket.connect(address).await?;
+async fn connect(address: SocketAddr) -> Result<UdpSocket, CheckFailure> {
+    let socket = UdpSocket::bind((any_address(address), 0))
+        .await
+        .map_err(of_io_error)?;
+    socket.connect(address).await.map_err(of_io_error)?;
     Ok(socket)
 }
 

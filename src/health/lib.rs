@@ -43,8 +43,7 @@ use tokio::task::AbortHandle;
 
 pub use self::agent::AgentReport;
 pub use self::backends::HealthCheckResult;
-pub use self::commands::{CommandFailure, is_script, writable_file};
-pub use self::failure::HealthCheckFailure;
+pub use self::commands::{is_script, writable_file};
 pub use self::names::LookupResult;
 pub use self::notify::{Commands, NotifyFailure, StateChange};
 pub use self::paths::{PathCheck, PathOutcome, PathSource};
@@ -52,9 +51,9 @@ pub use self::protocols::fuzz;
 pub use self::service_records::look_up_blocking;
 pub use self::tls::read_client_certificates;
 
-use self::backends::{BackendCheck, Target};
+use self::backends::{BackendCheck, Down, Target};
 use chinthe_config::{Check, Service};
-use chinthe_core::{BackendId, CheckId};
+use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure};
 
 /// The result of one check or lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,6 +111,7 @@ enum Order {
         commands: Vec<Check>,
     },
     CheckNow(BackendId),
+    SetDown(BackendId, Down),
     PortClosed(BackendId, SocketAddr),
     Pause {
         backend: BackendId,
@@ -154,6 +154,12 @@ impl HealthChecks {
     /// if the backend is paused or unknown.
     pub fn check_now(&self, backend: BackendId) {
         self.order(Order::CheckNow(backend));
+    }
+
+    /// Sets the addresses of a backend that the core counts as down. The pace of their checks
+    /// depends on that, so this has to follow each urgent result.
+    pub fn set_down(&self, backend: BackendId, addresses: Down) {
+        self.order(Order::SetDown(backend, addresses));
     }
 
     /// Reports that the UDP port of a backend has refused a client. Its checks fail until the port
@@ -239,6 +245,11 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
             Order::CheckNow(backend) => {
                 if let Some(check) = backends.get(&backend) {
                     check.check_now();
+                }
+            }
+            Order::SetDown(backend, addresses) => {
+                if let Some(check) = backends.get(&backend) {
+                    check.set_down(addresses);
                 }
             }
             Order::PortClosed(backend, address) => {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::commands::{self, CommandFailure};
+use super::{CommandFailure, commands};
 use super::{HealthReport, Reporter};
 use chinthe_config::{Vip, duration_text};
 use chinthe_core::notify::OUTDATED_TIME;

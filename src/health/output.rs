@@ -1,12 +1,13 @@
 //! The output of a command, of which only the last lines are kept.
 
-use std::fmt;
 use std::io::{self, PipeWriter};
 use std::time::Duration;
 
 use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
+
+use chinthe_core::LastLines;
 
 /// The capacity of a pipe in bytes.
 const PIPE_SIZE: usize = 64 * 1024;
@@ -21,35 +22,18 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// How many pipes stay open for processes that their commands have left running.
 const MAX_LEFT_OPEN: usize = 64;
 
-/// The last lines of a command's output, as one short line without control characters.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LastLines(String);
-
-impl LastLines {
-    pub(super) fn of(output: &[u8]) -> Self {
-        let text = String::from_utf8_lossy(output);
-        let lines = text
-            .rsplit(['\n', '\r'])
-            .map(printable)
-            .filter(|line| !line.is_empty());
-        let mut lines: Vec<String> = lines.take(MAX_LINES).collect();
-        lines.reverse();
-        let text = lines.join(" | ");
-        match text.chars().count().saturating_sub(MAX_CHARACTERS) {
-            0 => Self(text),
-            excess => Self("...".chars().chain(text.chars().skip(excess)).collect()),
-        }
-    }
-}
-
-/// The end of a sentence about the command's failure. Empty if the command has printed nothing.
-impl fmt::Display for LastLines {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            write!(f, ", output: {}", self.0)
-        }
+pub(super) fn last_lines(output: &[u8]) -> LastLines {
+    let text = String::from_utf8_lossy(output);
+    let lines = text
+        .rsplit(['\n', '\r'])
+        .map(printable)
+        .filter(|line| !line.is_empty());
+    let mut lines: Vec<String> = lines.take(MAX_LINES).collect();
+    lines.reverse();
+    let text = lines.join(" | ");
+    match text.chars().count().saturating_sub(MAX_CHARACTERS) {
+        0 => LastLines(text),
+        excess => LastLines("...".chars().chain(text.chars().skip(excess)).collect()),
     }
 }
 
@@ -114,7 +98,7 @@ impl Output {
         for _ in 0..2 {
             self.read(|pipe, buffer| Ok(rustix::io::read(pipe, buffer)?));
         }
-        let lines = LastLines::of(&self.end);
+        let lines = last_lines(&self.end);
         // A closed pipe would kill such a process at its next write.
         if !self.is_closed
             && let Ok(permit) = LEFT_OPEN.try_acquire()
@@ -169,7 +153,7 @@ mod tests {
             (b"a\xffb", "a\u{fffd}b"),
             (long.as_bytes(), &format!("...{}end", "ä".repeat(197))),
         ] {
-            assert_eq!(LastLines::of(output).0, expected);
+            assert_eq!(last_lines(output).0, expected);
         }
     }
 }

@@ -14,7 +14,8 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::{HealthCheckFailure, HealthReport, Reporter, Task, connection, datagrams};
+use super::failure::of_io_error;
+use super::{CheckFailure, HealthReport, Reporter, Task, connection, datagrams};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
 
@@ -89,7 +90,7 @@ pub enum PathOutcome {
     /// The address answers, but not for all backends behind it, or not every time.
     Lossy,
     /// The address has not answered.
-    Fails(HealthCheckFailure),
+    Fails(CheckFailure),
     /// Neither the address nor one of the backends behind it has answered, so the path may be in
     /// order.
     NoBackend,
@@ -163,7 +164,7 @@ impl PathCheck {
     }
 
     async fn run(&self, attempts: u32, was_lossy: bool) -> PathOutcome {
-        let mut failure = HealthCheckFailure::Timeout;
+        let mut failure = CheckFailure::Timeout;
         // Attempts count instead of time, so that a stall of this process is no failure.
         for left in (0..attempts).rev() {
             let end = Instant::now()
@@ -184,9 +185,9 @@ impl PathCheck {
                     };
                 }
                 Ok(Err(failure)) => failure,
-                Err(_) => HealthCheckFailure::Timeout,
+                Err(_) => CheckFailure::Timeout,
             };
-            if failure == HealthCheckFailure::Resources || !self.has_route() {
+            if failure == CheckFailure::Resources || !self.has_route() {
                 return PathOutcome::Impossible;
             }
             if left > 0 {
@@ -225,22 +226,26 @@ impl PathCheck {
         timeout(LAST_ATTEMPT_TIME, self.attempt()).await == Ok(Ok(()))
     }
 
-    async fn attempt(&self) -> Result<(), HealthCheckFailure> {
+    async fn attempt(&self) -> Result<(), CheckFailure> {
         match self.transport {
             Transport::Tcp => self.handshake(self.address, self.source).await,
             Transport::Udp => {
-                let socket = self.open(self.address, self.source, Type::DGRAM)?;
-                datagrams::check_path(UdpSocket::from_std(socket.into())?, self.address).await
+                let socket = self
+                    .open(self.address, self.source, Type::DGRAM)
+                    .map_err(of_io_error)?;
+                datagrams::check_path(
+                    UdpSocket::from_std(socket.into()).map_err(of_io_error)?,
+                    self.address,
+                )
+                .await
             }
         }
     }
 
-    async fn handshake(
-        &self,
-        address: SocketAddr,
-        source: PathSource,
-    ) -> Result<(), HealthCheckFailure> {
-        let socket = self.open(address, source, Type::STREAM)?;
+    async fn handshake(&self, address: SocketAddr, source: PathSource) -> Result<(), CheckFailure> {
+        let socket = self
+            .open(address, source, Type::STREAM)
+            .map_err(of_io_error)?;
         connection::handshake_with(TcpSocket::from_std_stream(socket.into()), address).await
     }
 
@@ -312,7 +317,7 @@ mod tests {
         unused.bind((ip, 0).into()).unwrap();
         let open = listener.local_addr().unwrap();
         let closed = unused.local_addr().unwrap();
-        let refused = PathOutcome::Fails(HealthCheckFailure::Refused);
+        let refused = PathOutcome::Fails(CheckFailure::Refused);
         for (address, backends, source, expected) in [
             (open, vec![closed], PathSource::Any, PathOutcome::Works),
             (closed, vec![], PathSource::Any, refused.clone()),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::HealthCheckFailure;
+use super::CheckFailure;
 use super::connection::{self, Session, until};
 use super::steps::{Outcome, Passed};
 use super::{datagrams, http, protocols};
@@ -38,9 +38,7 @@ impl Probe<'_> {
         // `EADDRNOTAVAIL` means that clients have used up the source ports, or that this node has
         // no source address. Only the second is a reason to mark the backend as down.
         match self.ask(address).await {
-            Err(HealthCheckFailure::Resources) if lacks_source(address) => {
-                Err(HealthCheckFailure::Unreachable)
-            }
+            Err(CheckFailure::Resources) if lacks_source(address) => Err(CheckFailure::Unreachable),
             outcome => outcome,
         }
     }

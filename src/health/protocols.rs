@@ -10,11 +10,12 @@ use tokio::time::Instant;
 use super::agent::Agent;
 use super::connection::Session;
 use super::conversation::Conversation;
+use super::failure::wrong_answer;
 use super::steps::{self, Passed};
-use super::{HealthCheckFailure, http};
+use super::{CheckFailure, http};
 use chinthe_config::{Expected, HealthCheck, MysqlLogin, Pattern, Protocol, Step};
 
-type Outcome = Result<(), HealthCheckFailure>;
+type Outcome = Result<(), CheckFailure>;
 
 /// Carries out the check of a protocol. `tls`: a database is asked for TLS.
 pub(super) async fn run(
@@ -99,7 +100,7 @@ async fn tls_hello(conversation: &mut Conversation) -> Outcome {
         .await?
     {
         [ALERT | HANDSHAKE, ..] => Ok(()),
-        _ => Err(HealthCheckFailure::Tls("the answer is not TLS".into())),
+        _ => Err(CheckFailure::Tls("the answer is not TLS".into())),
     }
 }
 
@@ -157,9 +158,7 @@ async fn postgres(
     if let Some(session) = tls {
         conversation.send(TLS_REQUEST).await?;
         if conversation.receive(|_| true).await? != b"S" {
-            return Err(HealthCheckFailure::Tls(
-                "the server does not offer it".into(),
-            ));
+            return Err(CheckFailure::Tls("the server does not offer it".into()));
         }
         conversation.encrypt(session).await?;
     }
@@ -187,11 +186,11 @@ async fn postgres(
             let message = fields
                 .split(|byte| *byte == 0)
                 .find_map(|field| field.strip_prefix(b"M"));
-            Err(HealthCheckFailure::answer(message.unwrap_or(fields)))
+            Err(wrong_answer(message.unwrap_or(fields)))
         }
         // The server waits for a password, and accepts an end of stream in its place.
         Some(_) => Ok(()),
-        None => Err(HealthCheckFailure::answer(answer)),
+        None => Err(wrong_answer(answer)),
     }
 }
 
@@ -256,9 +255,7 @@ async fn mysql(
     let mut number = 1;
     if let Some(session) = tls {
         if !offers_tls {
-            return Err(HealthCheckFailure::Tls(
-                "the server does not offer it".into(),
-            ));
+            return Err(CheckFailure::Tls("the server does not offer it".into()));
         }
         conversation.send(&mysql_frame(number, &login)).await?;
         conversation.encrypt(session).await?;
@@ -336,9 +333,7 @@ fn mysql_frame(number: u8, content: &[u8]) -> Vec<u8> {
 
 /// Returns the content of the first packet: before it are its length in three bytes, and its
 /// number.
-async fn receive_mysql_packet(
-    conversation: &mut Conversation,
-) -> Result<&[u8], HealthCheckFailure> {
+async fn receive_mysql_packet(conversation: &mut Conversation) -> Result<&[u8], CheckFailure> {
     let answer = conversation
         .receive(|answer| mysql_packet(answer).is_some())
         .await?;
@@ -353,12 +348,12 @@ fn mysql_packet(answer: &[u8]) -> Option<&[u8]> {
 }
 
 /// The text of an error, or the whole answer if it is none.
-fn mysql_failure(answer: &[u8]) -> HealthCheckFailure {
+fn mysql_failure(answer: &[u8]) -> CheckFailure {
     match mysql_packet(answer) {
         Some([0xff, _, _, b'#', _, _, _, _, _, text @ ..] | [0xff, _, _, text @ ..]) => {
-            HealthCheckFailure::answer(text)
+            wrong_answer(text)
         }
-        _ => HealthCheckFailure::answer(answer),
+        _ => wrong_answer(answer),
     }
 }
 

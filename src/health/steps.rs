@@ -3,9 +3,10 @@
 
 use std::task::{Poll, ready};
 
-use super::HealthCheckFailure;
+use super::CheckFailure;
 use super::connection::Session;
 use super::conversation::{self, Conversation};
+use super::failure::wrong_answer;
 use super::http::{self, Answer};
 use chinthe_config::{Expect, Expected, Pattern, Step};
 
@@ -17,7 +18,7 @@ pub(super) enum Passed {
     Drained,
 }
 
-pub(super) type Outcome = Result<Passed, HealthCheckFailure>;
+pub(super) type Outcome = Result<Passed, CheckFailure>;
 
 /// Carries out the steps. The last answer decides whether the backend is drained.
 pub(super) async fn run(
@@ -88,9 +89,9 @@ impl Rules<'_> {
             .await
         {
             Ok(outcome) => outcome,
-            Err(_) if conversation.answer().len() >= limit => Err(HealthCheckFailure::Answer(
-                format!("a header of more than {limit} bytes"),
-            )),
+            Err(_) if conversation.answer().len() >= limit => Err(CheckFailure::Answer(format!(
+                "a header of more than {limit} bytes"
+            ))),
             // What has arrived in time explains more than a timeout.
             Err(failure) if !conversation.answer().is_empty() => {
                 match self.judge(conversation.answer(), true) {
@@ -113,7 +114,7 @@ impl Rules<'_> {
             .and_then(|answer| answer.malformed)
             .filter(|_| self.session.check.is_strict)
         {
-            return Poll::Ready(Err(HealthCheckFailure::Answer(format!(
+            return Poll::Ready(Err(CheckFailure::Answer(format!(
                 "HTTP with a malformed {part}"
             ))));
         }
@@ -129,11 +130,11 @@ impl Rules<'_> {
                     (ready!(search(pattern, expect, bytes, is_whole)), bytes)
                 }
                 (_, None) => {
-                    return Poll::Ready(Err(HealthCheckFailure::Answer("not HTTP".into())));
+                    return Poll::Ready(Err(CheckFailure::Answer("not HTTP".into())));
                 }
                 (Expected::Status(codes), Some(Answer { status, .. })) => {
                     if codes.iter().any(|codes| codes.contains(status)) == expect.is_negated {
-                        return Poll::Ready(Err(HealthCheckFailure::Status(*status)));
+                        return Poll::Ready(Err(CheckFailure::Status(*status)));
                     }
                     continue;
                 }
@@ -166,7 +167,7 @@ impl Rules<'_> {
                 ),
             };
             if is_match == expect.is_negated {
-                return Poll::Ready(Err(HealthCheckFailure::answer(shown)));
+                return Poll::Ready(Err(wrong_answer(shown)));
             }
         }
         Poll::Ready(Ok(Passed::Up))

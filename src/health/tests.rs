@@ -101,7 +101,7 @@ async fn all_backends_are_checked_after_the_start() {
     results.sort_by_key(|result| result.backend);
     assert!(results[0].outcome.is_ok());
     assert_eq!(results[0].address, Some(listener.local_addr().unwrap()));
-    assert_eq!(results[1].outcome, Err(HealthCheckFailure::Refused));
+    assert_eq!(results[1].outcome, Err(CheckFailure::Refused));
 }
 
 #[tokio::test]
@@ -148,7 +148,7 @@ async fn a_name_without_an_address_is_a_failure() {
     let result = next(&mut reports).await;
     assert_eq!(
         (result.address, result.outcome),
-        (None, Err(HealthCheckFailure::Resolve))
+        (None, Err(CheckFailure::Resolve))
     );
 }
 
@@ -237,10 +237,7 @@ async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
     let mut target = target(ONE, &Endpoint::Address(address), HOUR);
     target.check.timeout = Duration::from_millis(100);
     let (_health, mut reports) = start(vec![target]);
-    assert_eq!(
-        next(&mut reports).await.outcome,
-        Err(HealthCheckFailure::Timeout)
-    );
+    assert_eq!(next(&mut reports).await.outcome, Err(CheckFailure::Timeout));
 }
 
 #[tokio::test]
@@ -260,12 +257,12 @@ async fn the_connect_and_the_answer_each_have_their_own_time() {
     let (_sockets, dead) = silent_port();
     assert_eq!(
         outcome(&Endpoint::Address(dead), SHORT, HOUR).await,
-        Err(HealthCheckFailure::Timeout)
+        Err(CheckFailure::Timeout)
     );
     let (_listener, mute) = listener();
     assert_eq!(
         outcome(&mute, HOUR, SHORT).await,
-        Err(HealthCheckFailure::Timeout)
+        Err(CheckFailure::Timeout)
     );
     let (listener, slow) = listener();
     let server = std::thread::spawn(move || {
@@ -329,7 +326,8 @@ async fn a_backend_that_is_down_is_checked_after_its_own_interval() {
     let (_socket, closed) = closed_port();
     let mut target = target(ONE, &Endpoint::Address(closed), MILLISECOND);
     target.check.interval_down = Duration::from_millis(50);
-    let (_health, mut reports) = start(vec![target]);
+    let (health, mut reports) = start(vec![target]);
+    health.set_down(ONE, vec![Some(closed)]);
     next(&mut reports).await;
     let begun_at = Instant::now();
     for _ in 0..4 {
@@ -345,8 +343,9 @@ async fn a_backend_that_is_coming_up_is_checked_after_the_fast_interval() {
     let mut target = target(ONE, &Endpoint::Address(address), Duration::from_secs(3600));
     target.check.interval_down = MILLISECOND;
     target.check.interval_fast = MILLISECOND;
-    let (_health, mut reports) = start(vec![target]);
+    let (health, mut reports) = start(vec![target]);
     assert!(next(&mut reports).await.outcome.is_err());
+    health.set_down(ONE, vec![Some(address)]);
     socket.listen(16).unwrap();
     while next(&mut reports).await.outcome.is_err() {}
     assert!(next(&mut reports).await.outcome.is_ok());

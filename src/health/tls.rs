@@ -13,8 +13,9 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, DigitallySignedStruct, InconsistentKeys, SignatureScheme};
 use tokio_rustls::TlsConnector;
 
-use super::HealthCheckFailure;
+use super::CheckFailure;
 use super::connection::Stream;
+use super::failure::of_io_error;
 use chinthe_config::{ClientCertificate, Config, Failure, TlsOptions};
 
 /// Reads the files of all client certificates into `config`. Fails if a file is unreadable, or has
@@ -80,7 +81,7 @@ pub(super) async fn connect(
     stream: Box<dyn Stream>,
     options: &TlsOptions,
     name: ServerName<'static>,
-) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+) -> Result<Box<dyn Stream>, CheckFailure> {
     let mut config = TLS.clone();
     config.alpn_protocols = options
         .alpn
@@ -88,14 +89,15 @@ pub(super) async fn connect(
         .map(|protocol| protocol.as_bytes().to_vec())
         .collect();
     if let Some(certificate) = &options.certificate {
-        let key = certified_key(certificate)
-            .map_err(|(_, reason)| HealthCheckFailure::Tls(reason.into()))?;
+        let key =
+            certified_key(certificate).map_err(|(_, reason)| CheckFailure::Tls(reason.into()))?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
     }
     Ok(Box::new(
         TlsConnector::from(Arc::new(config))
             .connect(name, stream)
-            .await?,
+            .await
+            .map_err(of_io_error)?,
     ))
 }
 

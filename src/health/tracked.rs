@@ -14,9 +14,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::agent::{self, Agent};
-use super::commands::{self, CommandFailure};
 use super::probe::Probe;
-use super::{HealthCheckFailure, HealthReport, Reporter};
+use super::{CheckFailure, HealthReport, Reporter};
+use super::{CommandFailure, commands};
 use chinthe_config::{Check, CheckKind, HealthCheck};
 
 pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
@@ -28,10 +28,8 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
             CheckKind::Interface(name) => Some(check_interface(name)),
             CheckKind::Server(server) => Some(
                 match check_server(&server, check.timeout, &mut agent).await {
-                    Err(HealthCheckFailure::Resources) => Err(CommandFailure::Resources),
-                    outcome => {
-                        outcome.map_err(|failure| CommandFailure::Server(failure.to_string()))
-                    }
+                    Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
+                    outcome => outcome.map_err(|failure| CommandFailure::Server(failure.into())),
                 },
             ),
             CheckKind::Process(name) => Some(
@@ -71,7 +69,7 @@ async fn check_server(
     check: &HealthCheck,
     timeout: Duration,
     agent: &mut Agent,
-) -> Result<(), HealthCheckFailure> {
+) -> Result<(), CheckFailure> {
     let ip = check.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
     Probe {
         check,
@@ -90,7 +88,7 @@ async fn check_server(
         .down
         .clone()
         .or_else(|| (agent.advice().percent == 0).then(|| "drain".to_owned()));
-    reason.map_or(Ok(()), |reason| Err(HealthCheckFailure::Agent(reason)))
+    reason.map_or(Ok(()), |reason| Err(CheckFailure::Agent(reason)))
 }
 
 /// The bytes of a process's name that the kernel stores.
@@ -196,7 +194,7 @@ fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(match error.raw_os_error() {
                 Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => CommandFailure::Resources,
-                _ => CommandFailure::Unreadable(error.kind()),
+                _ => CommandFailure::Unreadable(error.kind().to_string()),
             }),
         },
     )
@@ -279,7 +277,9 @@ mod tests {
         assert_eq!(check_file(Path::new("/dev/null")), None);
         assert_eq!(
             check_file(Path::new("/")),
-            Some(Err(CommandFailure::Unreadable(io::ErrorKind::IsADirectory)))
+            Some(Err(CommandFailure::Unreadable(
+                io::ErrorKind::IsADirectory.to_string()
+            )))
         );
     }
 }

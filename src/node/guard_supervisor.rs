@@ -2,12 +2,16 @@
 //! decides when it is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::setup::instance::Instance;
+use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::{
     ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts,
     VipAddress,
@@ -17,7 +21,7 @@ use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner, clock};
-use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};
 use chinthe_wire::seal::{Channel, Keyring, Sealer};
@@ -34,7 +38,7 @@ pub(super) struct GuardSupervisor {
     guard: Option<Guard>,
     /// A witness has none.
     vips: Vec<GuardVip>,
-    pub(super) routes: Vec<(VipId, Route)>,
+    routes: Vec<(VipId, Route)>,
     /// The routes that the next guard has to remove.
     former_routes: BTreeSet<Route>,
     shared_ports: Vec<SharedPort>,
@@ -58,8 +62,18 @@ pub(super) struct GuardSupervisor {
     pub(super) keyring: Keyring,
     pub(super) instance: Instance,
     /// For the tables of planned moves.
-    pub(super) spare_owner: Option<SpareOwner>,
+    spare_owner: Option<SpareOwner>,
     timing: Timing,
+}
+
+/// See [`GuardSupervisor::save`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedGuard {
+    /// The addresses of all VIPs, each with its interface.
+    locations: BTreeSet<(IpAddr, String)>,
+    routes: Vec<(VipId, Route)>,
+    fence_missing: Option<String>,
 }
 
 /// The address of a VIP that another program has added to this machine.
@@ -380,38 +394,56 @@ impl GuardSupervisor {
         self.record_former_addresses(&locations);
     }
 
-    /// Lets the first guard of a new daemon follow that of the old one, which had these
-    /// [`places`](Self::places).
-    pub(super) fn restore(
-        &mut self,
-        locations: &BTreeSet<(IpAddr, String)>,
-        fence_missing: Option<String>,
-        core: &Core,
-    ) {
-        self.fence_missing = fence_missing;
-        self.record_former_addresses(locations);
+    /// What the supervisor of a new daemon inherits.
+    pub(super) fn save(&self) -> SavedGuard {
+        SavedGuard {
+            locations: self.places(),
+            routes: self.routes.clone(),
+            fence_missing: self.fence_missing.clone(),
+        }
+    }
+
+    /// Lets the first guard of a new daemon follow that of the old one.
+    pub(super) fn restore(&mut self, saved: SavedGuard, core: &Core) {
+        self.fence_missing = saved.fence_missing;
+        self.record_former_routes(&saved.routes);
+        self.record_former_addresses(&saved.locations);
         self.supervisor.take_over(core, clock::now());
+    }
+
+    /// Adds the sockets that outlast a guard, for a new daemon.
+    pub(super) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
+        if let Some(socket) = self.instance.socket() {
+            sockets.add_copy(Purpose::Instance, socket)?;
+        }
+        if let Some(SpareOwner(socket)) = &self.spare_owner {
+            sockets.add_copy(Purpose::SpareOwner(Role::Guard), socket)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the socket of an old daemon that owns the tables of planned moves.
+    pub(super) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
+        let inherited = sockets
+            .take(&Purpose::SpareOwner(Role::Guard))
+            .map(SpareOwner);
+        self.spare_owner = inherited.or(self.spare_owner.take());
     }
 
     /// Lets the next guard remove those of the routes `before` that the configuration no longer
     /// has.
-    pub(super) fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
+    fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
         let former = before.iter().filter(|route| !self.routes.contains(route));
         self.former_routes.extend(former.map(|(_, route)| route));
     }
 
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem<'_>> {
-        self.rejected.iter().map(|(part, reason)| {
-            let hint = match part {
-                Part::Routes => "the gateway has to be in the subnet of the VIP, written with its prefix length, or of another address",
-                Part::SharedPorts => "it needs the module nft_tproxy; `share_port = false` works without it",
-                Part::Spreading => "it needs the modules nft_fwd_netdev and nft_hash; `active = \"holder\"` works without them",
-                Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
-                Part::OwnPackets => "it needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT",
-                Part::TunnelRules => "it needs nf_tables; without the rules, other machines can send into the tunnel",
-            };
-            Problem::KernelRefuses { reason, hint }
-        })
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.rejected
+            .iter()
+            .map(|(part, error)| Problem::KernelRefuses {
+                part: *part,
+                error: error.clone(),
+            })
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
@@ -423,7 +455,7 @@ impl GuardSupervisor {
     }
 
     /// All addresses of VIPs, each with its interface.
-    pub(super) fn places(&self) -> BTreeSet<(IpAddr, String)> {
+    fn places(&self) -> BTreeSet<(IpAddr, String)> {
         let vips = self.vips.iter();
         vips.flat_map(|vip| {
             vip.addresses

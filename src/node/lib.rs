@@ -16,9 +16,9 @@
 // A module imports only from those above it in this list. `tests/architecture.rs` checks that.
 mod setup;
 
-mod guard_supervisor;
-
 mod upgrade;
+
+mod guard_supervisor;
 
 mod cluster;
 

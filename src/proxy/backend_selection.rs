@@ -1,7 +1,7 @@
 //! Which backend a new connection tries first, and which ones after that.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -9,91 +9,24 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::service_table::{ServiceIndex, ServiceTable};
 use super::{End, balance, now};
-use chinthe_config::{Balance, ProxyHeader};
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_core::{BackendId, Balance, Pool, Pools, ServiceId, Target, Time};
 use chinthe_wire::to_ipv6;
 
-/// The backends that may receive new connections, per service. A service without an entry has none.
-pub type Pools = BTreeMap<ServiceId, Pool>;
-
-/// The backends that may receive new connections of one service. The node decides whether these are
-/// the primaries or a backup (`node/services/pools.rs`).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Pool {
-    /// How the backends share the connections.
-    pub balance: Balance,
-    /// Share the connections by weight. A target with weight 0 receives none.
-    pub targets: Vec<Target>,
-    /// Backends whose health checks succeed although clients' connections to them failed. They are
-    /// used in this order, without weights, while no target can take a connection.
-    pub fallback: Vec<Target>,
-    /// A backend hasn't been checked yet. Clients without another backend wait for its first
-    /// result.
-    pub has_unchecked: bool,
-    /// The health checks have marked all backends as down. New clients don't wait.
-    pub is_down: bool,
-    /// Open connections to these addresses are closed, because the backend is down or a replaced
-    /// backup.
-    pub closed: Vec<SocketAddr>,
-    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected
-    /// beside a usable one.
-    pub alive: Vec<SocketAddr>,
-    /// Open connections are also closed when their address leaves `alive`. After a reload or a
-    /// lookup has removed an address, no health check would notice that it is down.
-    pub closes_lost: bool,
+/// The addresses of a pool in the order in which they get connections in turn. After the last one,
+/// the first one follows.
+pub fn turns(pool: &Pool) -> Vec<SocketAddr> {
+    let indexes = cycle(pool).into_iter();
+    indexes.map(|index| pool.targets[index].address).collect()
 }
 
-impl Pool {
-    /// The addresses in the order in which they get connections in turn. After the last one, the
-    /// first one follows.
-    pub fn turns(&self) -> Vec<SocketAddr> {
-        self.cycle()
-            .into_iter()
-            .map(|index| self.targets[index].address)
-            .collect()
-    }
-
-    /// The order of [`turns`](Self::turns), as indexes into `targets`.
-    fn cycle(&self) -> Vec<usize> {
-        let weights: Vec<u16> = self.targets.iter().map(|target| target.weight).collect();
-        balance::cycle(&weights)
-    }
+/// The order of [`turns`], as indexes into the targets.
+fn cycle(pool: &Pool) -> Vec<usize> {
+    let weights: Vec<u16> = pool.targets.iter().map(|target| target.weight).collect();
+    balance::cycle(&weights)
 }
 
-/// An address of a backend that may receive new connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target {
-    /// The backend's id.
-    pub backend: BackendId,
-    /// Where the backend listens.
-    pub address: SocketAddr,
-    /// Relative share of the new connections.
-    pub weight: u16,
-    /// How many connections this address may have at once, over all workers. `None` means no limit.
-    pub max_connections: Option<usize>,
-    /// The header with the client's address, if the backend expects one.
-    pub proxy_header: Option<ProxyHeader>,
-    /// The first health check has no result yet. The target gets no connection, and the clients
-    /// that belong to it wait. An unspecified address stands for a name that is not resolved yet.
-    pub is_unchecked: bool,
-}
-
-impl Target {
-    /// A target without a limit.
-    pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
-        Self {
-            backend,
-            address,
-            weight,
-            max_connections: None,
-            proxy_header: None,
-            is_unchecked: false,
-        }
-    }
-
-    fn is_in(&self, tried: &[Tried]) -> bool {
-        tried.contains(&(self.backend, self.address))
-    }
+fn is_tried(target: &Target, tried: &[Tried]) -> bool {
+    tried.contains(&(target.backend, target.address))
 }
 
 /// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
@@ -217,7 +150,7 @@ impl PoolTable {
     pub(super) fn needs_address(&self, service: ServiceIndex) -> bool {
         self.services
             .get(service.position())
-            .is_some_and(|service| service.balance == Balance::Source)
+            .is_some_and(|service| service.balance.needs_client_address())
     }
 
     /// Whether a backend with a limit may have another connection.
@@ -274,7 +207,7 @@ impl PoolTable {
     ) -> Option<(Target, BackendPermit)> {
         let service = self.services.get(service.position())?;
         // The usual case takes a few instructions.
-        if service.balance == Balance::RoundRobin
+        if service.balance.follows_cycle()
             && !self.has_limits
             && tried.is_empty()
             && let Some(turn) = client.turn.checked_rem(service.cycle.len())
@@ -315,7 +248,7 @@ struct Choice {
 
 impl BalancedPool {
     fn new(pool: Pool, mut load_of: impl FnMut(&Target) -> Arc<Load>) -> Self {
-        let cycle = pool.cycle();
+        let cycle = cycle(&pool);
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
             balance: pool.balance,
@@ -342,7 +275,7 @@ impl BalancedPool {
             let open = load.open();
             let is_full = target.max_connections.is_some_and(|limit| open >= limit);
             let is_skipped = target.is_unchecked && !client.waits_for_check;
-            (!is_full && !is_skipped && !target.is_in(tried)).then_some(Choice { index, open })
+            (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice { index, open })
         };
         let in_turn = |turn: usize| {
             let start = turn.checked_rem(self.cycle.len()).unwrap_or(0);
@@ -358,8 +291,9 @@ impl BalancedPool {
             (Balance::First, _) => {
                 // A failed attempt leads to no later backend. Only the health checks and the limits
                 // do.
-                let is_own =
-                    |index: &usize| self.targets[*index].0.is_in(tried) || usable(*index).is_some();
+                let is_own = |index: &usize| {
+                    is_tried(&self.targets[*index].0, tried) || usable(*index).is_some()
+                };
                 (0..main).filter(weighted).find(is_own).and_then(usable)
             }
             (Balance::LeastConnections, _) => {
@@ -526,12 +460,12 @@ impl BackendSelection {
         let Some(service) = pools.services.get(self.service.position()) else {
             return false;
         };
-        let retries_own = service.balance == Balance::First && self.is_retry();
+        let retries_own = service.balance.waits_for_verdict() && self.is_retry();
         !retries_own
             && service
                 .targets
                 .iter()
-                .any(|(target, _)| !target.is_in(&self.tried))
+                .any(|(target, _)| !is_tried(target, &self.tried))
     }
 
     /// Excludes a target to which the connect failed.

@@ -9,7 +9,8 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::ConnectFailure;
-use super::backend_selection::{BackendPermit, Target};
+use super::Target;
+use super::backend_selection::BackendPermit;
 use super::side::Side;
 use chinthe_config::ProxyHeader;
 use chinthe_core::Time;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mio::event::Event;
 
-use super::backend_selection::{BackendSelection, Target};
+use super::backend_selection::BackendSelection;
 use super::connect_attempt::{self, ConnectAttempt, Connected, StartError};
 use super::connection_record::{ConnectionRecord, End, Served};
 use super::connection_table::EventSource;
@@ -18,7 +18,7 @@ use super::service_table::ServiceIndex;
 use super::side::{self, Side};
 use super::sources::{Source, SourcePermit};
 use super::worker_context::WorkerContext;
-use super::{ConnectFailure, ProxyReport, Rejection};
+use super::{ConnectFailure, ProxyReport, Rejection, Target};
 use chinthe_core::Time;
 use chinthe_wire::proxy_header::{self, Header};
 

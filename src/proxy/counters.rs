@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::backend_selection::Load;
 use super::service_table::ServiceIndex;
-use super::{ConnectFailure, Ending, Proxy, Rejection, ServicePlan};
+use super::{ConnectFailure, Counts, Ending, Proxy, Rejection, ServicePlan};
 use chinthe_core::{BackendId, ServiceId};
 
 /// All counters since the start of the process, summed over the workers.
@@ -36,7 +37,8 @@ pub struct Counters {
 }
 
 /// Counters of one service.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ServiceCounters {
     /// Connections accepted.
     pub connections: u64,
@@ -46,10 +48,10 @@ pub struct ServiceCounters {
     pub waiting: u64,
     /// Workers at which clients wait because a limit of connections is reached.
     pub full_workers: u64,
-    /// Connections closed before a backend was connected, by [`Rejection`] in the order of
-    /// [`Rejection::VARIANTS`].
-    pub rejected: [u64; Rejection::VARIANTS.len()],
+    /// Connections closed before a backend was connected.
+    pub rejected: Counts<Rejection, { Rejection::VARIANTS.len() }>,
     /// Bytes relayed.
+    #[serde(flatten)]
     pub bytes: Bytes,
     /// Connection attempts that followed a failed or overdue one of the same client.
     pub retries: u64,
@@ -64,22 +66,43 @@ pub struct ServiceCounters {
 }
 
 /// Counters of one backend.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackendCounters {
     /// Connections established.
     pub connections: u64,
     /// Connections open now.
     pub active: u64,
-    /// Failed connects, by [`ConnectFailure`] in the order of [`ConnectFailure::VARIANTS`].
-    pub connect_failures: [u64; ConnectFailure::VARIANTS.len()],
+    /// Failed connects.
+    pub connect_failures: Counts<ConnectFailure, { ConnectFailure::VARIANTS.len() }>,
     /// Bytes relayed.
+    #[serde(flatten)]
     pub bytes: Bytes,
-    /// TCP connections that have ended, by [`Ending`] in the order of [`Ending::VARIANTS`].
-    pub endings: [u64; Ending::VARIANTS.len()],
+    /// TCP connections that have ended.
+    #[serde(rename = "ends")]
+    pub endings: Counts<Ending, { Ending::VARIANTS.len() }>,
     /// TCP connections on which the backend has sent a first byte.
     pub replies: u64,
     /// The sum of the times until these bytes. See [`ServiceCounters::first_byte`].
-    pub reply_time: Duration,
+    pub reply_microseconds: u64,
+}
+
+impl BackendCounters {
+    /// Connections that the backend has reset, or has left without a reply.
+    pub fn failed(&self) -> u64 {
+        let failures = [Ending::BackendReset, Ending::ReplyTimeout, Ending::NoReply];
+        failures
+            .iter()
+            .map(|ending| self.endings[*ending as usize])
+            .sum()
+    }
+
+    /// The mean time to the backend's first byte. `None` before its first reply.
+    pub fn mean_reply_time(&self) -> Option<Duration> {
+        self.reply_microseconds
+            .checked_div(self.replies)
+            .map(Duration::from_micros)
+    }
 }
 
 /// Connections that the kernel forwards: for each service and backend, how many began on this node,
@@ -104,16 +127,20 @@ impl Forwarded {
 }
 
 /// Bytes relayed, by direction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Bytes {
     /// From clients to backends.
+    #[serde(rename = "bytes_in")]
     pub received: u64,
     /// From backends to clients.
+    #[serde(rename = "bytes_out")]
     pub sent: u64,
 }
 
 /// Durations, counted in buckets.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Histogram {
     /// Each bucket counts the durations up to its bound that exceed the previous bound. The last
     /// bucket has no bound.
@@ -386,7 +413,7 @@ impl WorkerBackendCounters {
     fn add_to(&self, sum: &mut BackendCounters) {
         add_all(&mut sum.endings, &self.endings);
         sum.replies += self.replies.get();
-        sum.reply_time += Duration::from_nanos(self.reply_nanoseconds.get());
+        sum.reply_microseconds += self.reply_nanoseconds.get() / 1000;
         sum.connections += self.connections.get();
         sum.active += self.active.get();
         add_all(&mut sum.connect_failures, &self.connect_failures);

@@ -36,6 +36,7 @@ mod connection;
 mod connection_record;
 mod connection_table;
 mod counters;
+mod counts;
 mod datagram;
 mod ending;
 mod flow;
@@ -65,12 +66,14 @@ use std::time::Duration;
 use mio::Waker;
 use socket2::Socket;
 
-pub use backend_selection::{Pool, Pools, Target};
+pub use backend_selection::turns;
+pub use chinthe_core::{Pool, Pools, Target};
 pub use connection_record::{ConnectionRecord, End, Served};
 pub use counters::{
     BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch,
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters,
 };
+pub use counts::Counts;
 pub use ending::Ending;
 pub use listener::{
     check_congestion_control, check_port_is_free, grow_descriptor_table, listen, listen_udp,

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::backend_selection::{Load, Target};
+use super::backend_selection::Load;
 use super::counters::WorkerCounters;
 use super::sources::SourceCounts;
-use super::{Plan, ServicePlan};
+use super::{Plan, ServicePlan, Target};
 use chinthe_core::{BackendId, ServiceId, Time};
 
 /// All services since the start of the process.

@@ -12,13 +12,13 @@ use mio::Token;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use socket2::{Domain, Socket, Type};
 
-use super::backend_selection::{BackendPermit, BackendSelection, Target};
+use super::backend_selection::{BackendPermit, BackendSelection};
 use super::connect_attempt::{StartError, start_error};
 use super::counters::WorkerBackendCounters;
 use super::service_table::ServiceIndex;
 use super::sources::SourcePermit;
 use super::worker_context::WorkerContext;
-use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, datagram};
+use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, Target, datagram};
 use chinthe_core::Time;
 
 /// Datagrams from one socket before the others get their turn.

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use mio::Registry;
 
-use super::backend_selection::{BackendPermit, BackendSelection, PoolTable, Target};
+use super::backend_selection::{BackendPermit, BackendSelection, PoolTable};
 use super::connect_attempt::ConnectTime;
 use super::connection_record::ConnectionRecord;
 use super::counters::{TargetCounters, WorkerBackendCounters, WorkerServiceCounters};
 use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePermit};
-use super::{ConnectFailure, ProxyReport, Rejection, ServicePlan, WorkerConfig, WorkerShared, now};
+use super::{
+    ConnectFailure, ProxyReport, Rejection, ServicePlan, Target, WorkerConfig, WorkerShared, now,
+};
 use chinthe_config::{IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId, Time};
 

@@ -30,6 +30,12 @@ impl World {
     pub(crate) fn carry_out(&mut self, index: usize, output: Output) {
         let now = self.now;
         self.daemon_mut(index).work.1 += 1;
+        if self.common.has_one_writer
+            && output == Output::PoolsChanged
+            && let Some(daemon) = &self.machines[index].daemon
+        {
+            self.invariants.check_writer(now, index, &daemon.core);
+        }
         match output {
             Output::Advertise(advertisement) => self.advertise(index, advertisement),
             Output::Send { to, message } => self.send_message(index, to, message),
@@ -196,7 +202,7 @@ impl World {
                 Way::Router { .. } | Way::Backend { .. } => false,
             };
             let outcome = if fails {
-                Outcome::Fails("there is no answer")
+                Outcome::Fails(chinthe_core::FailureKind::Timeout)
             } else {
                 Outcome::Works
             };

@@ -90,7 +90,7 @@ impl Cluster {
             node - 1,
             Input::CommandChecked {
                 check: check_id(check),
-                success,
+                failure: (!success).then_some(chinthe_core::CommandFailure::Number(1)),
             },
         );
         self

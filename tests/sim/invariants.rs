@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
 use chinthe_core::timing::{GUARD_HEARTBEAT, claim_time};
-use chinthe_core::{AdminState, Cause, ProbeMethod, Time, Transition, VipId, VipState};
+use chinthe_core::{
+    AdminState, Backend, Cause, Core, ProbeMethod, Time, Transition, Verdict, VipId, VipState,
+};
 
 use crate::kernel::Entry;
-use crate::machine::{node_name, vip_index};
+use crate::machine::{backend_address, node_name, vip_index};
 use crate::world::World;
 
 /// How long a core keeps its VIPs at least when its guard has ended or hangs.
@@ -141,6 +143,35 @@ impl Invariants {
                     transition.cause.as_str()
                 ),
             );
+        }
+    }
+
+    /// A database has one writer. A node sends its clients to the first backend that may get any, to
+    /// no other one, and has closed the connections to those that are down or replaced.
+    pub(crate) fn check_writer(&mut self, now: Time, index: usize, core: &Core) {
+        for (id, pool) in core.pools() {
+            let backends = core.service(id).expect("it has a pool").backends();
+            let is_offered =
+                |backend: &Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
+            let first = backends
+                .iter()
+                .position(|backend| is_offered(backend) && backend.verdict() != Verdict::Down);
+            let has_writer = first.is_some_and(|first| backends[first].verdict() == Verdict::Up);
+            for (position, backend) in backends.iter().enumerate() {
+                let mut targets = pool.targets.iter().chain(&pool.fallback);
+                let gets_clients = targets.any(|target| target.backend == backend.id());
+                let is_closed = pool.closed.contains(&backend_address(position));
+                let must_close =
+                    backend.verdict() == Verdict::Down || has_writer && Some(position) > first;
+                if gets_clients != (has_writer && Some(position) == first)
+                    || must_close && !is_closed
+                {
+                    self.report(
+                        now,
+                        format!("n{} has the wrong writer: {pool:?}", index + 1),
+                    );
+                }
+            }
         }
     }
 

@@ -58,6 +58,8 @@ pub(crate) struct Common {
     pub(crate) one_seed: bool,
     /// The guards report whether they reach other machines on the VIPs' network.
     pub(crate) watches_neighbours: bool,
+    /// The service is a database: its first backend is the primary, and the others are backups.
+    pub(crate) has_one_writer: bool,
     /// Time between two health checks or commands. `None` if the test reports the results itself.
     pub(crate) check_interval: Option<Duration>,
 }
@@ -130,6 +132,7 @@ impl Common {
             fenced: false,
             majority: false,
             watches_neighbours: false,
+            has_one_writer: false,
             check_interval: None,
         }
     }
@@ -389,10 +392,12 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
     });
     let services = (!is_witness).then(|| ServiceSettings {
         drain_timeout: Duration::from_secs(3600),
-        writers: Vec::new(),
+
         path_check,
         id: SERVICE_ID,
         name: SERVICE.into(),
+        closes_when_backend_down: common.has_one_writer,
+        closes_when_backend_returns: common.has_one_writer,
         backends: (0..common.backends)
             .map(|backend| BackendSettings {
                 id: backend_id(backend),
@@ -403,8 +408,12 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
                 fall: common.fall,
                 slow_start: Duration::ZERO,
                 has_agent: false,
+                weight: 1,
+                is_backup: common.has_one_writer && backend > 0,
+                ..BackendSettings::default()
             })
             .collect(),
+        ..ServiceSettings::default()
     });
     let Addresses {
         extra_in,

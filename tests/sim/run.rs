@@ -92,6 +92,7 @@ impl Scenario {
             common.vips = common.vips.max(2);
             common.placement = Placement::Address;
         }
+        common.has_one_writer = seed & 1 == 1;
         common.is_all_active = vips == Vips::AllActive;
 
         let mut faults = Faults::draw(random, &nodes, &common);

@@ -594,7 +594,7 @@ impl World {
                     incarnation,
                     Input::CommandChecked {
                         check: check_id(check),
-                        success,
+                        failure: (!success).then_some(chinthe_core::CommandFailure::Number(1)),
                     },
                 );
                 if self.has_incarnation(machine, incarnation) {
@@ -666,7 +666,7 @@ impl World {
                 Input::HealthChecked {
                     backend,
                     address,
-                    success,
+                    failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                 },
             );
         }

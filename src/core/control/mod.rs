@@ -29,13 +29,14 @@ use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::members::{Member, MemberState, Members};
 use crate::model::timing::Timing;
 use crate::model::{
-    Advertisement, BackendId, Cause, CheckId, LinkState, Mac, MemberId, Message, Overrides,
-    PathFailure, Placement, Reason, ServiceId, Settings, Time, VipAdvertisement, VipId, VipState,
+    Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId, Message,
+    Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Time, Tracked,
+    VipAdvertisement, VipId, VipState,
 };
 use crate::node::{Context, NodeState};
 use crate::paths;
 use crate::policy::{self, Contribution, group, placement};
-use crate::services::{Backend, CheckResult, Health, Service};
+use crate::services::{Backend, CheckResult, Health, Pools, Service};
 use crate::vip::VipInstance;
 
 /// The state of one node.
@@ -258,35 +259,38 @@ impl Core {
                 backend,
                 name,
                 addresses,
+                failure,
             } => {
                 node.services
-                    .record_addresses(backend, &name, &addresses, effects);
+                    .record_addresses(backend, &name, &addresses, failure, effects);
             }
             Input::HealthChecked {
                 backend,
                 address,
-                success,
+                failure,
             } => {
                 node.services
-                    .record_health_check(backend, address, success, now, effects);
-                self.effects.advertise_now |= success && self.is_lost_by_holder(backend, now);
+                    .record_health_check(backend, address, failure.as_ref(), now, effects);
+                self.effects.advertise_now |=
+                    failure.is_none() && self.is_lost_by_holder(backend, now);
             }
             Input::HealthRepeated {
                 backend,
                 address,
-                success,
+                failure,
                 at,
             } => {
                 node.services
-                    .record_health_check(backend, address, success, at, effects);
+                    .record_health_check(backend, address, failure.as_ref(), at, effects);
             }
             Input::Advised {
                 backend,
                 address,
                 advice,
+                failure,
             } => {
                 node.services
-                    .record_advice(backend, address, advice, effects);
+                    .record_advice(backend, address, advice, failure.as_ref(), effects);
             }
             Input::ConnectFailed { backend, address } => {
                 node.services.eject(backend, address, effects);
@@ -306,12 +310,16 @@ impl Core {
                 }
             }
             Input::Transfers(transfers) => node.transfers.record(transfers, now),
-            Input::CommandChecked { check, success } => {
-                node.services.record_check(check, success, None, effects);
+            Input::CommandChecked { check, failure } => {
+                node.services.record_check(check, failure, None, effects);
             }
             Input::FileChecked { check, number } => {
-                node.services
-                    .record_check(check, number == 0, Some(number), effects);
+                node.services.record_check(
+                    check,
+                    (number != 0).then_some(CommandFailure::Number(number)),
+                    Some(number),
+                    effects,
+                );
             }
 
             Input::Override { target, entry } => {
@@ -724,12 +732,20 @@ impl Core {
         Some(self.vip(vip)?.advertisement(&self.node.context(now)))
     }
 
-    /// What each tracked service and check contributes to this node's candidacy for a VIP, in the
-    /// file's order.
-    pub fn contributions(&self, vip: VipId) -> impl Iterator<Item = Contribution> {
-        self.vip(vip)
-            .into_iter()
-            .flat_map(|vip| vip.candidate.contributions(&self.node.services, false))
+    /// What a tracked service or check contributes to this node's candidacy for a VIP.
+    pub fn contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
+        let track = &self.vip(vip)?.settings().track;
+        let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
+        Some(policy::contribution(tracked, *weight, &self.node.services))
+    }
+
+    /// Whether a node is this one, or a member that is alive or suspect.
+    pub fn is_present(&self, node: MemberId, now: Time) -> bool {
+        node == self.node.settings.me
+            || self
+                .members()
+                .get(node)
+                .is_some_and(|member| member.is_present(now))
     }
 
     /// The other nodes.
@@ -808,6 +824,14 @@ impl Core {
     /// The services, in the file's order.
     pub fn services(&self) -> &[Service] {
         &self.node.services.list
+    }
+
+    /// The backends that get the new clients of each service.
+    pub fn pools(&self) -> Pools {
+        let services = self.node.configured_services();
+        services
+            .map(|(settings, service)| (settings.id, service.pool(settings)))
+            .collect()
     }
 
     /// A service.

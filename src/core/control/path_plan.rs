@@ -21,7 +21,7 @@ use crate::node::Context;
 use crate::paths::{
     Check, Host, OwnRole, PORTS_PER_SERVICE, Path, Source, VIP_INTERVAL, Way, addresses_at,
 };
-use crate::services::Service;
+use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 
 /// How many nodes check each VIP.
@@ -405,25 +405,16 @@ fn is_elsewhere(vip: &VipInstance) -> bool {
 fn checked_services<'a>(
     context: &Context<'a>,
 ) -> impl Iterator<Item = (&'a Service, &'a PathCheckSettings)> + use<'a> {
-    let services = context
-        .node
-        .services
-        .list
-        .iter()
-        .zip(&context.node.settings.services);
-    services.filter_map(|(service, settings)| Some((service, settings.path_check.as_ref()?)))
+    let services = context.node.configured_services();
+    services.filter_map(|(settings, service)| Some((service, settings.path_check.as_ref()?)))
 }
 
 /// The usable backends of a service with `forward = "kernel"`.
 fn forwarded_backends(service: &Service, settings: &PathCheckSettings) -> BTreeSet<SocketAddr> {
-    let backends = service
-        .backends()
-        .iter()
-        .zip(&settings.weights)
-        .filter(|_| settings.is_forwarded);
-    let weighted = backends.filter(|(backend, weight)| backend.weight().unwrap_or(**weight) > 0);
+    let backends = service.backends().iter().filter(|_| settings.is_forwarded);
+    let weighted = backends.filter(|backend| backend.weight() > 0);
     weighted
-        .flat_map(|(backend, _)| backend.targets())
+        .flat_map(Backend::targets)
         .map(|(address, _)| address)
         .collect()
 }

@@ -30,6 +30,8 @@ fn backend_settings(name: &str) -> BackendSettings {
         fall: 3,
         slow_start: Duration::ZERO,
         has_agent: false,
+        weight: 1,
+        ..BackendSettings::default()
     }
 }
 
@@ -124,7 +126,7 @@ impl Node {
         for check in checks {
             node.handle(Input::CommandChecked {
                 check: check.id,
-                success: true,
+                failure: None,
             });
         }
         node.run_for(Duration::from_secs(5));
@@ -174,7 +176,7 @@ impl Node {
         self.handle(Input::HealthChecked {
             backend: backend(name),
             address: Some(address(1)),
-            success,
+            failure: (!success).then_some(crate::CheckFailure::Refused),
         });
     }
 
@@ -316,7 +318,7 @@ fn an_incomplete_round_waits_for_new_backends_too() {
     let checked = Input::HealthChecked {
         backend: backend("web1"),
         address: Some(address(1)),
-        success: true,
+        failure: None,
     };
     core.handle(checked, Time::ZERO);
     core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
@@ -328,7 +330,7 @@ fn checks_keep_their_verdicts() {
     let mut node = Node::holding(settings(101, &["web1"], &["disk", "link"]));
     node.handle(Input::CommandChecked {
         check: check("link"),
-        success: false,
+        failure: Some(crate::CommandFailure::Number(1)),
     });
     assert_eq!(node.priority(), 93);
     node.reload(settings(101, &["web1"], &["link", "new", "disk"]));
@@ -351,7 +353,7 @@ fn a_new_check_releases_no_vip_before_its_first_result() {
     }
     node.handle(Input::CommandChecked {
         check: check("disk"),
-        success: false,
+        failure: Some(crate::CommandFailure::Number(1)),
     });
     assert!(!node.has_kept_vip());
 }
@@ -618,7 +620,7 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         let inputs = results.map(|success| Input::HealthChecked {
             backend,
             address,
-            success,
+            failure: (!success).then_some(crate::CheckFailure::Refused),
         });
         counted(
             &mut Node::holding(settings(100, &names, &[])),

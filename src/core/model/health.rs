@@ -66,6 +66,8 @@ pub struct Advice {
     pub is_down: bool,
     /// How much of its share of new connections the endpoint gets. 0 for none.
     pub percent: u16,
+    /// The limit of connections that replaces the configured one. 0 for no limit.
+    pub max_connections: Option<u32>,
 }
 
 impl Default for Advice {
@@ -73,6 +75,7 @@ impl Default for Advice {
         Self {
             is_down: false,
             percent: 100,
+            max_connections: None,
         }
     }
 }

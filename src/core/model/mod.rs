@@ -1,5 +1,7 @@
 //! The data that all parts of the core share.
 
+mod balance;
+mod failure;
 mod health;
 mod ids;
 mod link;
@@ -12,6 +14,8 @@ pub mod timing;
 mod transition;
 mod voters;
 
+pub use self::balance::*;
+pub use self::failure::*;
 pub use self::health::*;
 pub use self::ids::*;
 pub use self::link::*;

@@ -24,7 +24,7 @@ pub struct Overrides {
 }
 
 /// What an override applies to, by name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "all fields are names")]
 pub enum OverrideTarget {
     /// One backend of one service.
@@ -59,7 +59,7 @@ pub enum OverrideKind {
 }
 
 /// The new value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverrideValue {
     /// The state of a backend or node.
     State(AdminState),
@@ -117,7 +117,7 @@ impl AdminState {
 }
 
 /// Decides which of two overrides applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
     /// Milliseconds since the Unix epoch, but always later than the stamps that the writer knew.
     pub milliseconds: u64,
@@ -126,7 +126,7 @@ pub struct Stamp {
 }
 
 /// An operator override.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
     /// The new value.
     pub value: OverrideValue,
@@ -136,6 +136,7 @@ pub struct Override {
     /// later.
     pub expires_unix_ms: Option<u64>,
     /// That moment on this node's monotonic clock, which does not jump when the wall clock is set.
+    #[serde(skip)]
     pub expires_at: Option<Time>,
 }
 

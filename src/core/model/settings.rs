@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::timing::Timing;
-use crate::model::{BackendId, CheckId, MemberId, ServiceId, VipId, Voters};
+use crate::model::{BackendId, Balance, CheckId, MemberId, ProxyHeader, ServiceId, VipId, Voters};
 
 /// The settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,9 +69,15 @@ pub struct ServiceSettings {
     pub backends: Vec<BackendSettings>,
     /// How long connections continue on a node from which their VIP has moved.
     pub drain_timeout: Duration,
-    /// For a service with one writer: the backends that get clients together, in the order in which
-    /// they are used. Otherwise empty.
-    pub writers: Vec<Vec<BackendId>>,
+    /// How the backends share the clients.
+    pub balance: Balance,
+    /// The service relays datagrams.
+    pub is_udp: bool,
+    /// The connections to a backend are closed when it goes down.
+    pub closes_when_backend_down: bool,
+    /// The connections to a backup are closed when an earlier backend returns. A service with both
+    /// options has one writer.
+    pub closes_when_backend_returns: bool,
     /// `None` with `path_check = false`.
     pub path_check: Option<PathCheckSettings>,
 }
@@ -85,8 +91,6 @@ pub struct PathCheckSettings {
     pub listeners: Vec<SocketAddr>,
     /// `forward = "kernel"`
     pub is_forwarded: bool,
-    /// The configured weight of each backend.
-    pub weights: Vec<u16>,
 }
 
 /// A backend of a service.
@@ -110,6 +114,16 @@ pub struct BackendSettings {
     pub slow_start: Duration,
     /// Whether [`Input::Advised`](crate::Input::Advised) can follow.
     pub has_agent: bool,
+    /// The health check has `type = "none"`.
+    pub has_no_check: bool,
+    /// The configured share of new connections, 0 to 256.
+    pub weight: u16,
+    /// The backend gets clients only while no earlier one is up.
+    pub is_backup: bool,
+    /// How many connections each address may have from this node; `None` for no limit.
+    pub max_connections: Option<usize>,
+    /// The header with the client's address, if the backend expects one.
+    pub proxy_header: Option<ProxyHeader>,
 }
 
 /// Where a backend is, as configured.

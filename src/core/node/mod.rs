@@ -15,9 +15,11 @@ use crate::election::quorum::Quorum;
 use crate::event::{Effects, Output};
 use crate::members::Members;
 use crate::model::timing::Timing;
-use crate::model::{AdminState, MemberId, Overrides, Resignation, Settings, Time, VipSettings};
+use crate::model::{
+    AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
+};
 use crate::paths::Paths;
-use crate::services::Services;
+use crate::services::{Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
@@ -209,6 +211,12 @@ impl NodeState {
         if let Some(quorum) = &mut self.quorum {
             quorum.record_resignation(self.settings.me, resignation.vip, resignation.term);
         }
+    }
+
+    /// Each service with its settings, in the file's order.
+    pub(crate) fn configured_services(&self) -> impl Iterator<Item = (&ServiceSettings, &Service)> {
+        let all = self.settings.services.iter();
+        all.filter_map(|settings| Some((settings, self.services.get(settings.id)?)))
     }
 
     pub(crate) fn context(&self, now: Time) -> Context<'_> {

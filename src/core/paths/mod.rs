@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(crate) use self::results::OwnRole;
 pub use self::results::Paths;
 
-use crate::model::{Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId};
+use crate::model::{FailureKind, Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId};
 
 /// A range can have thousands of ports, and only its first ones are checked.
 pub(crate) const PORTS_PER_SERVICE: usize = 8;
@@ -121,8 +121,8 @@ pub enum Outcome {
     Works,
     /// The address answers, but not for all backends behind it, or not every time.
     Lossy,
-    /// The address has not answered; with the reason, for operators.
-    Fails(&'static str),
+    /// The address has not answered, for this reason.
+    Fails(FailureKind),
     /// The check fails, but says nothing about clients: they are served on that port, or it is
     /// closed at the own address of every node.
     Blocked,

@@ -338,7 +338,10 @@ mod tests {
                 Some(Verdict::Unknown),
             ),
             ([(one, Some(Works)), (one, None)], Some(Verdict::Unknown)),
-            ([(one, Some(Fails(""))), (one, None)], Some(Verdict::Down)),
+            (
+                [(one, Some(Fails(crate::FailureKind::Timeout))), (one, None)],
+                Some(Verdict::Down),
+            ),
             ([(one, Some(Impossible)), (one, Some(Impossible))], None),
         ] {
             assert_eq!(verdict(&outcomes), expected, "{outcomes:?}");

@@ -16,7 +16,7 @@ use crate::guard::count_recent;
 use crate::members::MemberState;
 use crate::model::{
     ADDRESS_OWNER, AdminState, Cause, Holder, LinkState, Mac, MemberId, Placement, Reason, Time,
-    Tracked, VipId, VipSettings, VipState, hash,
+    Tracked, VipId, VipSettings, VipState, Weight, hash,
 };
 use crate::node::Context;
 use crate::services::Services;
@@ -464,7 +464,7 @@ impl Candidate {
 
     /// What each tracked service and check contributes. With `ignore_lost_backends`, services count
     /// as healthy.
-    pub(crate) fn contributions(
+    fn contributions(
         &self,
         services: &Services,
         ignore_lost_backends: bool,
@@ -474,10 +474,7 @@ impl Candidate {
             .iter()
             .map(move |(tracked, weight)| match tracked {
                 Tracked::Service(_) if ignore_lost_backends => weight.contribution(Some(true)),
-                // A reload must not make all nodes ineligible until the first result of what it has
-                // added.
-                _ if services.awaits_first_result(*tracked) => Contribution::Points(0),
-                _ => weight.apply(services.result(*tracked)),
+                _ => contribution(*tracked, *weight, services),
             })
     }
 
@@ -578,6 +575,16 @@ impl Candidate {
         .into_iter()
         .flatten()
         .min()
+    }
+}
+
+/// What a tracked service or check contributes to this node's candidacy.
+pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
+    // A reload must not make all nodes ineligible until the first result of what it has added.
+    if services.awaits_first_result(tracked) {
+        Contribution::Points(0)
+    } else {
+        weight.apply(services.result(tracked))
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) mod placement;
 mod priority;
 pub(crate) mod reach;
 
-pub(crate) use self::candidate::{Candidate, SavedCandidate};
+pub(crate) use self::candidate::{Candidate, SavedCandidate, contribution};
 pub(crate) use self::decision::{Decision, decide, reason_of};
 pub use self::failback::Damping;
 pub use self::priority::{Candidacy, Contribution};

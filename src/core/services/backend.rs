@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::endpoint::Endpoint;
 use crate::members::Views;
 use crate::model::{
-    AdminState, Advice, BackendAddress, BackendId, BackendSettings, MemberId, ResolvedAddress,
-    Time, Verdict, VerdictChange,
+    AdminState, Advice, BackendAddress, BackendId, BackendSettings, CheckFailure, MemberId,
+    ResolvedAddress, Time, Verdict, VerdictChange,
 };
 
 /// The state of one backend on this node.
@@ -22,6 +22,8 @@ pub struct Backend {
     /// What the latest lookup has found, while it is not known whether one of these endpoints is
     /// up. Until then clients use the earlier ones. Otherwise empty.
     next_endpoints: Vec<Endpoint>,
+    /// Why the latest lookup of the name has failed. The last known addresses stay in use.
+    pub(super) lookup_failure: Option<String>,
     /// The verdicts of all members, including this node's.
     #[serde(skip)]
     pub(super) views: Views,
@@ -64,6 +66,7 @@ impl Backend {
             }
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
+            self.lookup_failure = None;
             self.set_round_complete(round_complete);
         }
         for endpoint in self.all_endpoints() {
@@ -127,7 +130,7 @@ impl Backend {
     pub(super) fn record_check(
         &mut self,
         address: Option<SocketAddr>,
-        success: bool,
+        failure: Option<&CheckFailure>,
         me: MemberId,
         now: Time,
     ) -> Option<VerdictChange> {
@@ -141,19 +144,23 @@ impl Backend {
                 .all_endpoints()
                 .filter(|endpoint| endpoint.address() == address)
             {
-                endpoint.record_check(success, slow_start, now);
+                endpoint.record_check(failure, slow_start, now);
             }
         })
     }
 
     /// Whether [`record_check`](Self::record_check) would change nothing.
-    pub(super) fn is_unchanged_by(&self, address: Option<SocketAddr>, success: bool) -> bool {
+    pub(super) fn is_unchanged_by(
+        &self,
+        address: Option<SocketAddr>,
+        failure: Option<&CheckFailure>,
+    ) -> bool {
         let mut checked = self
             .endpoints
             .iter()
             .filter(|endpoint| endpoint.address() == address);
         self.next_endpoints.is_empty()
-            && checked.all(|endpoint| endpoint.is_unchanged_by(success, &self.settings))
+            && checked.all(|endpoint| endpoint.is_unchanged_by(failure, &self.settings))
     }
 
     /// Records what the agent of an endpoint says. Returns the verdicts before and after if the
@@ -172,6 +179,18 @@ impl Backend {
                 endpoint.advice = advice;
             }
         })
+    }
+
+    /// Records why the agent of an endpoint reports it as down.
+    pub(super) fn record_agent_failure(
+        &mut self,
+        address: SocketAddr,
+        failure: Option<&CheckFailure>,
+    ) {
+        let endpoints = self
+            .all_endpoints()
+            .filter(|endpoint| endpoint.address() == Some(address));
+        endpoints.for_each(|endpoint| endpoint.record_failure(failure));
     }
 
     /// Makes a change, and returns the verdicts before and after it if the backend's use changes.
@@ -417,9 +436,45 @@ impl Backend {
         self.admin
     }
 
-    /// The weight that operators have set in place of the configured one.
-    pub fn weight(&self) -> Option<u16> {
-        self.weight
+    /// The weight that operators have set, or else the configured one.
+    pub fn weight(&self) -> u16 {
+        self.weight.unwrap_or(self.settings.weight)
+    }
+
+    /// The settings.
+    pub fn settings(&self) -> &BackendSettings {
+        &self.settings
+    }
+
+    /// How many connections an address may have: as its agent asks, or else as configured.
+    pub(super) fn max_connections(&self, address: SocketAddr) -> Option<usize> {
+        let endpoint = self
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.address() == Some(address));
+        match endpoint.and_then(|endpoint| endpoint.advice.max_connections) {
+            Some(limit) => (limit > 0).then_some(limit as usize),
+            None => self.settings.max_connections,
+        }
+    }
+
+    /// Why the backend is down. `None` if it isn't.
+    pub fn failure(&self) -> Option<&CheckFailure> {
+        let first = self.endpoints.iter().find_map(Endpoint::failure);
+        first.filter(|_| self.verdict() == Verdict::Down)
+    }
+
+    /// Why the lookup of the backend's name fails.
+    pub fn lookup_failure(&self) -> Option<&str> {
+        self.lookup_failure.as_deref().filter(|_| self.has_name())
+    }
+
+    /// The addresses that the health checks count as down.
+    pub fn addresses_down(&self) -> Vec<Option<SocketAddr>> {
+        let all = self.endpoints.iter().chain(&self.next_endpoints);
+        all.filter(|endpoint| endpoint.fails_checks())
+            .map(Endpoint::address)
+            .collect()
     }
 
     /// The verdicts of all members.
@@ -464,6 +519,8 @@ mod tests {
             fall: 1,
             slow_start,
             has_agent: true,
+            weight: 1,
+            ..BackendSettings::default()
         }
     }
 
@@ -487,7 +544,12 @@ mod tests {
         }
 
         fn check_host(&mut self, host: u8, success: bool) -> Option<VerdictChange> {
-            self.record_check(Some(address(host)), success, ME, Time::ZERO)
+            self.record_check(
+                Some(address(host)),
+                (!success).then_some(&CheckFailure::Refused),
+                ME,
+                Time::ZERO,
+            )
         }
     }
 
@@ -539,7 +601,15 @@ mod tests {
         let mut backend = backend(&[(1, 0, 1)]);
         let advise = |backend: &mut Backend, is_down, percent| {
             backend
-                .advise(address(1), Advice { is_down, percent }, ME)
+                .advise(
+                    address(1),
+                    Advice {
+                        is_down,
+                        percent,
+                        max_connections: None,
+                    },
+                    ME,
+                )
                 .map(|change| (change.from, change.to))
         };
         assert_eq!(advise(&mut backend, false, 100), None);
@@ -624,7 +694,7 @@ mod tests {
     fn a_name_without_an_address_is_down_until_an_address_is_up() {
         let mut backend = Backend::new(&settings(Duration::ZERO));
         assert!(!backend.is_round_complete());
-        let change = backend.record_check(None, false, ME, Time::ZERO);
+        let change = backend.record_check(None, Some(&CheckFailure::Refused), ME, Time::ZERO);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
         assert!(backend.is_round_complete() && backend.targets().is_empty());
         assert_eq!(
@@ -738,8 +808,13 @@ mod tests {
     fn the_share_of_an_address_that_is_up_again_grows_during_the_slow_start() {
         let mut backend = Backend::new(&settings(Duration::from_secs(90)));
         backend.look_up(&[(1, 0, 1)]);
-        let mut check = |success, now| {
-            backend.record_check(Some(address(1)), success, ME, now);
+        let mut check = |success: bool, now| {
+            backend.record_check(
+                Some(address(1)),
+                (!success).then_some(&CheckFailure::Refused),
+                ME,
+                now,
+            );
             backend.targets()
         };
         assert_eq!(

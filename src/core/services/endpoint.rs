@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Health;
-use crate::model::{Advice, BackendAddress, BackendSettings, ResolvedAddress, Time, Verdict};
+use crate::model::{
+    Advice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
+};
 
 /// One address of a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,6 +24,8 @@ pub struct Endpoint {
     ejected: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
+    /// Why the latest failed health check has failed, or why the agent reports it as down.
+    failure: Option<Box<CheckFailure>>,
     /// How many health checks in a row have had that result.
     equal_results: u32,
     /// A health check has ended since the current round started.
@@ -47,6 +51,7 @@ impl Default for Endpoint {
             advice: Advice::default(),
             ejected: false,
             last_check_failed: false,
+            failure: None,
             equal_results: 0,
             checked_in_round: false,
             is_cold: false,
@@ -88,7 +93,14 @@ impl Endpoint {
     }
 
     /// Records the result of a health check.
-    pub(super) fn record_check(&mut self, success: bool, slow_start: Duration, now: Time) {
+    pub(super) fn record_check(
+        &mut self,
+        failure: Option<&CheckFailure>,
+        slow_start: Duration,
+        now: Time,
+    ) {
+        let success = failure.is_none();
+        self.record_failure(failure);
         self.checked_in_round = true;
         let is_equal = self.last_check_failed != success;
         self.equal_results = if is_equal {
@@ -110,13 +122,32 @@ impl Endpoint {
         self.next_step_at = starts_slowly.then(|| now + slow_start / (STEPS - 1));
     }
 
+    pub(super) fn record_failure(&mut self, failure: Option<&CheckFailure>) {
+        if let Some(failure) = failure {
+            self.failure = Some(Box::new(failure.clone()));
+        }
+    }
+
+    /// Why the endpoint is down. `None` if it isn't, or if no check of it has failed yet.
+    pub fn failure(&self) -> Option<&CheckFailure> {
+        self.failure
+            .as_deref()
+            .filter(|_| self.verdict() == Verdict::Down)
+    }
+
     /// Whether one more such result would change nothing.
-    pub(super) fn is_unchanged_by(&self, success: bool, settings: &BackendSettings) -> bool {
+    pub(super) fn is_unchanged_by(
+        &self,
+        failure: Option<&CheckFailure>,
+        settings: &BackendSettings,
+    ) -> bool {
+        let success = failure.is_none();
         let is_confirmed = self.last_check_failed != success && self.is_confirmed(settings);
         is_confirmed
             && self.checked_in_round
             && !(success && self.ejected)
             && self.health.is_steady(success)
+            && (success || failure == self.failure.as_deref())
     }
 
     /// Continues a slow start. Returns whether the share has changed.
@@ -195,6 +226,11 @@ impl Endpoint {
             Verdict::Up if self.advice.is_down => Verdict::Down,
             verdict => verdict,
         }
+    }
+
+    /// Whether the health checks count the endpoint as down, whatever its agent reports.
+    pub(super) fn fails_checks(&self) -> bool {
+        self.health.verdict() == Verdict::Down
     }
 
     /// Whether this node reaches the endpoint: it is up and not ejected.

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Verdict;
+use crate::model::{CommandFailure, Verdict};
 
 /// The health of one backend or check.
 ///
@@ -24,6 +24,8 @@ pub struct Health {
     state: State,
     /// The latest number in the file of a `[[check]]`.
     pub(crate) number: Option<i16>,
+    /// Why the latest failed run of a `[[check]]` has failed.
+    pub(super) failure: Option<Box<CommandFailure>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -44,8 +46,8 @@ impl Health {
         Self {
             rise: rise.max(1),
             fall: fall.max(1),
-            state: State::Unknown,
-            number: None,
+
+            ..Self::default()
         }
     }
 
@@ -104,6 +106,13 @@ impl Health {
         } else {
             0
         }
+    }
+
+    /// Why a `[[check]]` fails. `None` unless it is down.
+    pub fn failure(&self) -> Option<&CommandFailure> {
+        self.failure
+            .as_deref()
+            .filter(|_| self.verdict() == Verdict::Down)
     }
 
     /// The current verdict.

@@ -8,12 +8,14 @@
 mod backend;
 mod endpoint;
 mod health;
+mod pool;
 mod set;
 mod tally;
 
 pub use self::backend::Backend;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
+pub use self::pool::{Pool, Pools, Target};
 pub(crate) use self::set::Services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,8 @@ use serde::{Deserialize, Serialize};
 
 use self::tally::Tally;
 use crate::model::{
-    AdminState, BackendId, MemberId, ServiceId, ServiceSettings, Time, Verdict, VerdictChange,
+    AdminState, BackendId, CheckFailure, MemberId, ServiceId, ServiceSettings, Time, Verdict,
+    VerdictChange,
 };
 
 /// The state of one service on this node.
@@ -262,18 +265,18 @@ impl Service {
         &mut self,
         position: usize,
         address: Option<SocketAddr>,
-        success: bool,
+        failure: Option<&CheckFailure>,
         me: MemberId,
         at: Time,
     ) -> Option<VerdictChange> {
         self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
-        if !self.backends[position].is_unchanged_by(address, success) {
+        if !self.backends[position].is_unchanged_by(address, failure) {
             change = self.change_backend(position, |backend| {
-                backend.record_check(address, success, me, at)
+                backend.record_check(address, failure, me, at)
             });
         }
-        if success && self.backends[position].is_usable() {
+        if failure.is_none() && self.backends[position].is_usable() {
             self.reached_at = self.reached_at.max(Some(at));
         }
         change
@@ -308,7 +311,13 @@ mod tests {
 
     impl Service {
         fn check(&mut self, position: usize, success: bool) -> Option<VerdictChange> {
-            self.record_check(position, Some(ADDRESS), success, ME, Time::ZERO)
+            self.record_check(
+                position,
+                Some(ADDRESS),
+                (!success).then_some(&CheckFailure::Refused),
+                ME,
+                Time::ZERO,
+            )
         }
 
         fn eject(&mut self, position: usize) -> bool {
@@ -330,6 +339,8 @@ mod tests {
             fall: 3,
             slow_start: Duration::ZERO,
             has_agent: false,
+            weight: 1,
+            ..BackendSettings::default()
         };
         let mut service = Service::new(&ServiceSettings {
             id: ServiceId(1),
@@ -448,7 +459,12 @@ mod tests {
             for _ in 0..6 {
                 let change = |backend: &mut Backend| match events % 6 {
                     0 | 1 => {
-                        _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO);
+                        _ = backend.record_check(
+                            Some(ADDRESS),
+                            (events % 6 != 0).then_some(&CheckFailure::Refused),
+                            ME,
+                            Time::ZERO,
+                        );
                     }
                     2 => _ = backend.eject(ADDRESS),
                     3 => backend.set_round_complete(false),

@@ -11,8 +11,8 @@ use super::backend::AdminChange;
 use super::{Backend, CheckResult, Health, Service};
 use crate::event::{Effects, Output};
 use crate::model::{
-    Advice, BackendId, CheckId, CheckSettings, MemberId, Overrides, ResolvedAddress, ServiceId,
-    Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+    Advice, BackendId, CheckFailure, CheckId, CheckSettings, CommandFailure, MemberId, Overrides,
+    ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
 };
 
 /// The services and the checks of this node.
@@ -116,13 +116,17 @@ impl Services {
         id: BackendId,
         name: &str,
         addresses: &[ResolvedAddress],
+        failure: Option<String>,
         effects: &mut Effects,
     ) {
         let me = self.me;
         report(
             id,
-            self.change_backend(id, |backend| backend.resolve(name, addresses, me))
-                .flatten(),
+            self.change_backend(id, |backend| {
+                backend.lookup_failure = failure;
+                backend.resolve(name, addresses, me)
+            })
+            .flatten(),
             effects,
         );
     }
@@ -131,7 +135,7 @@ impl Services {
         &mut self,
         id: BackendId,
         address: Option<SocketAddr>,
-        success: bool,
+        failure: Option<&CheckFailure>,
         now: Time,
         effects: &mut Effects,
     ) {
@@ -142,7 +146,7 @@ impl Services {
         let tally = service.tally;
         report(
             id,
-            service.record_check(position, address, success, self.me, now),
+            service.record_check(position, address, failure, self.me, now),
             effects,
         );
         effects.wakes_all_vips |= service.tally != tally;
@@ -153,13 +157,21 @@ impl Services {
         id: BackendId,
         address: SocketAddr,
         advice: Advice,
+        failure: Option<&CheckFailure>,
         effects: &mut Effects,
     ) {
         let me = self.me;
         report(
             id,
-            self.change_backend(id, |backend| backend.advise(address, advice, me))
-                .flatten(),
+            self.change_backend(id, |backend| {
+                // A report can be older than the reload that has removed its agent.
+                if !backend.settings().has_agent {
+                    return None;
+                }
+                backend.record_agent_failure(address, failure);
+                backend.advise(address, advice, me)
+            })
+            .flatten(),
             effects,
         );
     }
@@ -219,13 +231,14 @@ impl Services {
     pub(crate) fn record_check(
         &mut self,
         id: CheckId,
-        success: bool,
+        failure: Option<CommandFailure>,
         number: Option<i16>,
         effects: &mut Effects,
     ) {
         if let Some(check) = self.checks.get_mut(&id) {
             let before = (check.verdict(), check.number);
-            check.record(success);
+            check.record(failure.is_none());
+            check.failure = failure.map(Box::new).or(check.failure.take());
             effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
             effects.wakes_all_vips |= (check.verdict(), number) != before;
         }

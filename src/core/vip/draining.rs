@@ -12,13 +12,9 @@ use std::time::Duration;
 use crate::event::Output;
 use crate::guard::Reset;
 use crate::model::timing::ARP_CONVERGENCE;
-use crate::model::{
-    AdminState, Cause, MemberId, ServiceId, ServiceSettings, Time, Tracked, Verdict, VipSettings,
-    Weight,
-};
+use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weight};
 use crate::node::Context;
 use crate::policy::Contribution;
-use crate::services::{Backend, Service};
 
 /// The time between two counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -175,10 +171,10 @@ impl Draining {
         if node.settings.services.is_empty() {
             return self.programs_cut_at.is_some();
         }
-        let services = node.settings.services.iter().zip(&node.services.list);
+        let services = node.configured_services();
         let over = services.filter(|(settings, service)| {
             now.since(self.since) >= settings.drain_timeout
-                || holder.is_some_and(|holder| has_other_writer(settings, service, holder))
+                || holder.is_some_and(|holder| service.has_other_writer(settings, holder))
         });
         let expired: BTreeSet<ServiceId> = over.map(|(settings, _)| settings.id).collect();
         let new = expired.difference(&self.expired);
@@ -219,70 +215,4 @@ fn has_failed_check(vip: &VipSettings, cause: Option<Cause>, context: &Context<'
     vip.track
         .iter()
         .any(|(tracked, weight)| matches!(tracked, Tracked::Check(_)) && fails(*tracked, *weight))
-}
-
-/// Whether a service with one writer has another one on `holder` than on this node. `false` while
-/// either is unknown.
-fn has_other_writer(settings: &ServiceSettings, service: &Service, holder: MemberId) -> bool {
-    let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
-        let has = |group: &[_], wanted| {
-            let mut backends = group.iter().filter_map(|id| service.backend(*id));
-            backends
-                .any(|backend| backend.admin() == AdminState::Ready && verdict(backend) == wanted)
-        };
-        let mut groups = settings.writers.iter().enumerate();
-        let (index, group) =
-            groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
-        has(group, Verdict::Up).then_some(index)
-    };
-    let own = group_in_use(&Backend::verdict);
-    let theirs = group_in_use(&|backend| backend.views().get(holder));
-    own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{BackendAddress, BackendId, BackendSettings};
-
-    #[test]
-    fn a_holder_has_another_writer_if_its_first_backend_that_is_up_is_another_one() {
-        use Verdict::{Down, Unknown, Up};
-        let me = MemberId(1);
-        let holder = MemberId(2);
-        let address = ([192, 0, 2, 1], 80).into();
-        let ids = [1, 2, 3].map(BackendId);
-        let backend = |id| BackendSettings {
-            id,
-            address: BackendAddress::Fixed(address),
-            ..BackendSettings::default()
-        };
-        let several = ServiceSettings {
-            backends: ids.map(backend).into(),
-            ..ServiceSettings::default()
-        };
-        let one = ServiceSettings {
-            writers: ids.map(|id| vec![id]).into(),
-            ..several.clone()
-        };
-        for (settings, verdicts, expected) in [
-            (&one, [Up, Up, Up], true),
-            (&one, [Down, Down, Up], true),
-            (&one, [Down, Up, Down], false),
-            (&one, [Unknown, Up, Up], false),
-            (&one, [Down, Down, Down], false),
-            (&several, [Up, Up, Up], false),
-        ] {
-            let mut service = Service::new(settings);
-            for (position, success) in [false, true, true].into_iter().enumerate() {
-                service.record_check(position, Some(address), success, me, Time::ZERO);
-            }
-            service.record_views(holder, &verdicts);
-            assert_eq!(
-                has_other_writer(settings, &service, holder),
-                expected,
-                "{verdicts:?}"
-            );
-        }
-    }
 }

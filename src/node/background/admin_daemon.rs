@@ -19,8 +19,8 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
     RequestCounts,
 };
-use chinthe_report::status::{Connection, ConnectionList, DaemonCounters, Status};
-use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
+use chinthe_report::status::{Connection, ConnectionList, Status, Summary};
+use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
 use chinthe_wire::service_id;
 
 /// How long a list of connections waits for a worker that sends nothing.
@@ -50,14 +50,14 @@ impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
         self.observer
             .snapshot()
-            .map(|snapshot| self.observer.status(&snapshot, true))
+            .map(|snapshot| self.observer.status(&snapshot))
             .unwrap_or_default()
     }
 
-    fn summary(&self) -> Status {
+    fn summary(&self) -> Summary {
         self.observer
             .snapshot()
-            .map(|snapshot| self.observer.status(&snapshot, false))
+            .map(|snapshot| self.observer.summary(&snapshot))
             .unwrap_or_default()
     }
 
@@ -78,13 +78,9 @@ impl Daemon for AdminDaemon {
             log_lines_dropped: self.dropped.lines(),
             events_dropped: self.dropped.events(),
         };
-        snapshot.metrics.render(
-            format,
-            &Status {
-                daemon,
-                ..self.observer.status(&snapshot, true)
-            },
-        )
+        snapshot
+            .metrics
+            .render(format, &self.observer.status(&snapshot), &daemon)
     }
 
     fn connections(&self, service: Option<String>) -> oneshot::Receiver<ConnectionList> {

@@ -31,7 +31,7 @@ use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
-use chinthe_report::status::Status;
+use chinthe_report::status::Summary;
 
 /// The addresses of a name can change.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ pub(super) struct Tasks {
     pub(super) store_events: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) observer: Arc<Observer>,
     /// The status line of systemd follows them.
-    pub(super) summaries: watch::Sender<Status>,
+    pub(super) summaries: watch::Sender<Summary>,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
     pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
     pub(super) cluster_requests: watch::Receiver<Requests>,

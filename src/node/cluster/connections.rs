@@ -2,17 +2,18 @@
 //! the cluster.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+
 use std::time::Duration;
 
+use crate::cluster::gossip_keys::{read_slots, write_slots};
 use chinthe_core::Time;
 use chinthe_proxy::Counters;
 
 const KEY: &str = "work/";
 const SLOTS: usize = 16;
-/// An entry has about 22 bytes, so the slots have room for some 3,000 services and backends with
-/// connections.
-const FULL_SLOT: usize = 4200;
+/// An entry has about 30 bytes, and 50 at most. All slots have room for some 3,000 services and
+/// backends with connections.
+const ENTRIES_PER_SLOT: usize = 190;
 /// The numbers change all the time, so a node publishes them only this often.
 const INTERVAL: Duration = Duration::from_millis(900);
 
@@ -23,7 +24,7 @@ pub(crate) type Connections = BTreeMap<u64, (u64, u64)>;
 /// The values that this node publishes.
 #[derive(Debug, Default)]
 pub(crate) struct OwnConnections {
-    slots: [String; SLOTS],
+    values: Vec<(String, String)>,
     due_at: Time,
 }
 
@@ -31,10 +32,7 @@ impl OwnConnections {
     /// All slots. Those that are not needed are empty; backends that don't fit are left out.
     pub(crate) fn values(&mut self, counters: &Counters, now: Time) -> Vec<(String, String)> {
         if now >= self.due_at {
-            *self = Self {
-                due_at: now + INTERVAL,
-                ..Self::default()
-            };
+            self.due_at = now + INTERVAL;
             let services = counters
                 .services
                 .iter()
@@ -43,40 +41,21 @@ impl OwnConnections {
                 .backends
                 .iter()
                 .map(|(id, counted)| (id.0, counted.active, 0));
-            for (id, open, total) in services
+            let entries = services
                 .chain(backends)
                 .filter(|(_, open, total)| open + total > 0)
-            {
-                let Some(slot) = self.slots.iter_mut().find(|slot| slot.len() < FULL_SLOT) else {
-                    break;
-                };
-                write!(slot, "{id:x}:{open}:{total};").expect("a String accepts all text");
-            }
+                .collect::<Vec<_>>();
+            self.values = write_slots(KEY, SLOTS, entries.chunks(ENTRIES_PER_SLOT)).collect();
         }
-        self.slots
-            .iter()
-            .enumerate()
-            .map(|(slot, value)| (format!("{KEY}{slot}"), value.clone()))
-            .collect()
+        self.values.clone()
     }
 }
 
 /// The connections that another node has published.
 pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
-    let slots = values
-        .range(KEY.to_owned()..)
-        .take_while(|(key, _)| key.starts_with(KEY));
-    let parse_entry = |entry: &str| {
-        let mut parts = entry.split(':');
-        let id = u64::from_str_radix(parts.next()?, 16).ok()?;
-        Some((
-            id,
-            (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?),
-        ))
-    };
-    slots
-        .flat_map(|(_, value)| value.split(';'))
-        .filter_map(parse_entry)
+    let entries = read_slots::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
+    entries
+        .map(|(id, open, total)| (id, (open, total)))
         .collect()
 }
 

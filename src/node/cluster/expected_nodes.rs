@@ -9,13 +9,14 @@ use chinthe_config::{Config, Endpoint, Identity};
 use chinthe_core::{Core, MemberState, Time};
 use chinthe_report::status::Peer;
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct ExpectedNodes {
     /// The latest addresses of each seed that is a name.
     resolved: BTreeMap<String, Vec<IpAddr>>,
     /// The addresses of named nodes that have left in an orderly way. The core forgets them after a
     /// minute.
-    pub(crate) left: BTreeSet<IpAddr>,
+    left: BTreeSet<IpAddr>,
     pub(crate) edits: Edits,
 }
 

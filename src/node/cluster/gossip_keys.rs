@@ -6,34 +6,37 @@
 //! | `addr` | address of the admin server, if other nodes can reach it |
 //! | `cfg` | first 16 digits of the configuration's digest |
 //! | `chk` | results of the `[[check]]` commands: one letter for each check, `?`, `U` or `D` |
-//! | `num` | the numbers in the files of these checks, separated by commas; nothing for a check without one |
-//! | `sec` | the ids of the accepted secrets, separated by commas |
-//! | `h` | health views: one letter for each backend, `?`, `U` or `D`; the services in the order of their ids |
-//! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
-//! | `rl` | this node's request in a reload of all nodes, as JSON; empty if there is none any more |
-//! | `rl/ID` | its answer to the request of another node, in the same way |
-//! | `work/N` | the connections of services and backends: `ID:OPEN:TOTAL;` for each one that has some |
-//! | `adm/SLOT` | an operator override: `TARGET;KIND;VALUE;EXPIRES;STAMP;WRITER` |
+//! | `h` | health views: one letter for each backend; the services in the order of their ids |
+//! | `num` | the number in the file of each check, if it has one |
+//! | `sec` | the ids of the accepted secrets |
+//! | `pb/N` | a [`Problem`] that only this node may see |
+//! | `rl` | this node's request in a reload of all nodes |
+//! | `rl/NAME` | its answer to the request of another node |
+//! | `work/N` | the id of each service and backend that has connections, with the open ones and their total |
+//! | `adm/N` | an operator override, with its target |
 //!
-//! `ID` is the hash of a name, 16 digits, so that keys stay short. Keys and values that this
-//! version does not know are ignored.
+//! The values from `num` on are JSON, or empty if there is none any more. The letters are not, because
+//! those of 10,000 backends have to fit into one value. They are only read by a node with the same
+//! configuration. Keys and values that this version does not know are ignored.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
 use crate::cluster::reload_messages::{Answer, Request};
 use crate::setup::Node;
 use chinthe_config::Config;
 use chinthe_core::{
-    CheckResult, Core, Health, Member, MemberId, Override, OverrideKind, OverrideTarget,
-    OverrideValue, Service, Stamp, Time, Verdict,
+    CheckId, CheckResult, Core, Member, MemberId, Override, OverrideTarget, OverrideValue, Service,
+    Time, Verdict,
 };
 use chinthe_peers::gossip::STATE;
 use chinthe_report::admin::{parse_backend, parse_node, parse_vip, target_text};
-use chinthe_report::status::ProblemText;
+use chinthe_report::status::Problem;
 use chinthe_wire::member_id;
 
 const DIGEST: &str = "cfg";
@@ -49,8 +52,9 @@ pub(crate) const ADMIN_ADDRESS: &str = "addr";
 /// A node publishes no more problems than this, the most urgent ones.
 const MAX_PROBLEMS: usize = 10;
 /// The longest problem, and the longest answer in a reload. In bytes.
-const MAX_TEXT_LENGTH: usize = 512;
-
+const MAX_TEXT_LENGTH: usize = 1500;
+/// The longest error of a configuration. In characters, of which JSON writes some with six bytes.
+const MAX_ERROR_LENGTH: usize = 200;
 /// The end of the year 9999. A later stamp of an override is ignored: none could follow it. In
 /// milliseconds.
 const LATEST_STAMP: u64 = 253_402_300_799_999;
@@ -98,23 +102,20 @@ pub(crate) fn node_values(
     ]);
     values.extend(admin.map(|address| (ADMIN_ADDRESS.to_owned(), address.to_string())));
     if !config.checks.is_empty() {
-        let verdicts = config
+        let results = config
             .checks
             .iter()
-            .map(|check| core.checks().get(&check.id));
-        let letters =
-            verdicts.map(|health| letter(health.map(Health::verdict).unwrap_or_default()));
-        values.insert(CHECKS.to_owned(), letters.collect());
-        let numbers = config
-            .checks
-            .iter()
-            .map(|check| core.check_result(check.id).number);
-        let numbers: Vec<_> = numbers
-            .map(|number| number.map_or(String::new(), |n| n.to_string()))
-            .collect();
+            .map(|check| core.check_result(check.id));
+        values.insert(
+            CHECKS.to_owned(),
+            results
+                .clone()
+                .map(|result| letter(result.verdict))
+                .collect(),
+        );
         values.insert(
             NUMBERS.to_owned(),
-            numbers.join(",").trim_end_matches(',').to_owned(),
+            write(&results.map(|result| result.number).collect::<Vec<_>>()),
         );
     }
     let mut services = Vec::from_iter(core.services());
@@ -128,77 +129,93 @@ pub(crate) fn node_values(
     );
     // An override that is replaced leaves its slot to another one: the other nodes read a limited
     // number of keys.
-    let overrides = core.overrides().iter().enumerate();
-    values.extend(overrides.map(|(slot, (target, entry))| {
-        (format!("{OVERRIDE}{slot}"), override_value(target, entry))
-    }));
+    let overrides = core.overrides().iter().collect::<Vec<_>>();
+    values.extend(write_slots(OVERRIDE, overrides.len(), overrides));
     values
 }
 
-/// All slots for problems. Those that are not needed are empty.
-pub(crate) fn problem_values(problems: &[ProblemText]) -> impl Iterator<Item = (String, String)> {
+/// A value as JSON. Gossip accepts only ASCII, so other characters are replaced.
+fn write(value: &impl Serialize) -> String {
+    let json = serde_json::to_string(value).unwrap_or_default();
+    json.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
+}
+
+fn read<T: DeserializeOwned>(values: &BTreeMap<String, String>, key: &str) -> Option<T> {
+    serde_json::from_str(values.get(key)?).ok()
+}
+
+/// This many keys that begin with `prefix`, with the first entries. The other keys are empty.
+pub(super) fn write_slots(
+    prefix: &str,
+    slots: usize,
+    entries: impl IntoIterator<Item = impl Serialize>,
+) -> impl Iterator<Item = (String, String)> {
+    let values = entries
+        .into_iter()
+        .map(|entry| write(&entry))
+        .chain(std::iter::repeat(String::new()));
+    (0..slots)
+        .map(move |slot| format!("{prefix}{slot}"))
+        .zip(values)
+}
+
+/// The valid values of the keys that begin with `prefix`.
+pub(super) fn read_slots<T: DeserializeOwned>(
+    values: &BTreeMap<String, String>,
+    prefix: &str,
+) -> impl Iterator<Item = T> {
+    let slots = values
+        .range(prefix.to_owned()..)
+        .take_while(move |(key, _)| key.starts_with(prefix));
+    slots.filter_map(|(_, value)| serde_json::from_str(value).ok())
+}
+
+/// All slots for problems. A problem that is too long for one is left out.
+pub(crate) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (String, String)> {
     let shared = problems
         .iter()
-        .filter(|problem| problem.kind.is_shared())
-        .map(problem_value);
-    let values = shared
-        .chain(std::iter::repeat_with(String::new))
-        .take(MAX_PROBLEMS);
-    values
-        .enumerate()
-        .map(|(index, value)| (format!("{PROBLEM}{index}"), value))
+        .filter(|problem| problem.kind().is_shared())
+        .cloned();
+    let shortened = shared.map(|problem| match problem {
+        Problem::ReloadRefused { error } => Problem::ReloadRefused {
+            error: shorten(&error),
+        },
+        other => other,
+    });
+    write_slots(
+        PROBLEM,
+        MAX_PROBLEMS,
+        shortened.filter(|problem| write(problem).len() <= MAX_TEXT_LENGTH),
+    )
 }
 
-/// A problem as JSON. Gossip accepts short lines of ASCII, so a long message loses its end.
-fn problem_value(problem: &ProblemText) -> String {
-    let mut problem = ProblemText {
-        kind: problem.kind,
-        subject: ascii(&problem.subject),
-        message: ascii(&problem.message),
-        hint: ascii(&problem.hint),
-        nodes: Vec::new(),
+fn shorten(error: &str) -> String {
+    error.chars().take(MAX_ERROR_LENGTH).collect()
+}
+
+/// The problems that a member sees. Of one that this version can't read, only the kind is known.
+pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
+    let in_slot = |slot| {
+        let key = format!("{PROBLEM}{slot}");
+        let kind = || {
+            read::<BTreeMap<String, serde_json::Value>>(values, &key)?
+                .into_keys()
+                .next()
+        };
+        read(values, &key).or_else(|| kind().map(Problem::Other))
     };
-    loop {
-        let value = serde_json::to_string(&problem).expect("text can be written as JSON");
-        let excess = value.len().saturating_sub(MAX_TEXT_LENGTH);
-        if excess == 0 {
-            return value;
-        }
-        if problem.message.is_empty() {
-            return String::new();
-        }
-        problem
-            .message
-            .truncate(problem.message.len().saturating_sub(excess));
-    }
-}
-
-fn ascii(text: &str) -> String {
-    text.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
-}
-
-/// The problems that a member sees.
-pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<ProblemText> {
-    let values = values
-        .range(PROBLEM.to_owned()..)
-        .take_while(|(key, _)| key.starts_with(PROBLEM));
-    values
-        .take(MAX_PROBLEMS)
-        .filter_map(|(_, value)| serde_json::from_str(value).ok())
-        .collect()
+    (0..MAX_PROBLEMS).filter_map(in_slot).collect()
 }
 
 pub(crate) fn reload_request(request: Option<Request>) -> (String, String) {
     (
         RELOAD.to_owned(),
-        request
-            .and_then(|request| serde_json::to_string(&request).ok())
-            .unwrap_or_default(),
+        request.as_ref().map(write).unwrap_or_default(),
     )
 }
 
 pub(crate) fn parse_reload_request(values: &BTreeMap<String, String>) -> Option<Request> {
-    serde_json::from_str(values.get(RELOAD)?).ok()
+    read(values, RELOAD)
 }
 
 /// The answer to a request of `node`. A long error loses its end.
@@ -208,24 +225,16 @@ pub(crate) fn reload_answer(node: &str, mut answer: Option<Answer>) -> (String, 
         ..
     }) = &mut answer
     {
-        *error = ascii(error);
-        // JSON needs two bytes for some characters, and less than 100 for the other fields.
-        error.truncate((MAX_TEXT_LENGTH - 100) / 2);
+        *error = shorten(error);
     }
     (
-        reload_answer_key(node),
-        answer
-            .and_then(|answer| serde_json::to_string(&answer).ok())
-            .unwrap_or_default(),
+        format!("{RELOAD}/{node}"),
+        answer.as_ref().map(write).unwrap_or_default(),
     )
 }
 
 pub(crate) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str) -> Option<Answer> {
-    serde_json::from_str(values.get(&reload_answer_key(node))?).ok()
-}
-
-fn reload_answer_key(node: &str) -> String {
-    format!("{RELOAD}/{}", id(node))
+    read(values, &format!("{RELOAD}/{node}"))
 }
 
 /// Whether a member runs with the configuration of `digest`.
@@ -252,22 +261,24 @@ pub(crate) fn health_views(
     )
 }
 
-/// A member's results of the checks, in the file's order. `None` if its configuration is not the
-/// one of `digest`.
+/// A member's results of the checks. `None` if its configuration is not the one of `digest`.
 pub(crate) fn check_results(
     values: &BTreeMap<String, String>,
     config: &Config,
     digest: &str,
-) -> Option<Vec<CheckResult>> {
-    let mut numbers = values.get(NUMBERS).map_or("", String::as_str).split(',');
-    let result = |verdict| CheckResult {
-        verdict,
-        number: numbers.next().and_then(|text| text.parse().ok()),
-    };
+) -> Option<BTreeMap<CheckId, CheckResult>> {
+    let verdicts = verdicts(values, CHECKS, config.checks.len(), digest)?;
+    let numbers: Vec<Option<i16>> = read(values, NUMBERS)?;
+    let results = verdicts
+        .into_iter()
+        .zip(numbers)
+        .map(|(verdict, number)| CheckResult { verdict, number });
     Some(
-        verdicts(values, CHECKS, config.checks.len(), digest)?
-            .into_iter()
-            .map(result)
+        config
+            .checks
+            .iter()
+            .map(|check| check.id)
+            .zip(results)
             .collect(),
     )
 }
@@ -292,98 +303,30 @@ pub(crate) fn overrides(
     values: &BTreeMap<String, String>,
     clocks: Clocks<'_>,
 ) -> impl Iterator<Item = (OverrideTarget, Override)> {
-    let values = values
-        .range(OVERRIDE.to_owned()..)
-        .take_while(|(key, _)| key.starts_with(OVERRIDE));
-    values.filter_map(move |(key, value)| {
-        let parsed = parse_override(value, clocks);
-        if parsed.is_none() {
-            tracing::debug!(key, value, "ignored an invalid override");
-        }
-        parsed
+    let valid =
+        read_slots(values, OVERRIDE).filter(|(target, entry)| is_valid_override(target, entry));
+    valid.map(move |(target, mut entry): (OverrideTarget, Override)| {
+        // The time is that of the node on which the operator set the override.
+        let ahead = clocks.ahead.get(&entry.stamp.writer).copied().unwrap_or(0);
+        let wall = clocks.wall.saturating_add_signed(ahead);
+        entry.expires_at = entry
+            .expires_unix_ms
+            .map(|at| clocks.now + Duration::from_millis(at.saturating_sub(wall)));
+        (target, entry)
     })
 }
 
-pub(crate) fn override_value(target: &OverrideTarget, entry: &Override) -> String {
-    let name = match target {
-        OverrideTarget::Node { node } => node.clone(),
-        other => target_text(other),
-    };
-    let (kind, value) = match entry.value {
-        OverrideValue::State(state) => ("state", state.as_str().to_owned()),
-        OverrideValue::Weight(Some(weight)) => ("weight", weight.to_string()),
-        OverrideValue::Weight(None) => ("weight", "-".to_owned()),
-        OverrideValue::Holder(Some(node)) => ("holder", format!("{:016x}", node.0)),
-        OverrideValue::Holder(None) => ("holder", "-".to_owned()),
-    };
-    let expires = entry
-        .expires_unix_ms
-        .map_or("-".to_owned(), |at| at.to_string());
-    let Stamp {
-        milliseconds,
-        writer,
-    } = entry.stamp;
-    format!(
-        "{name};{kind};{value};{expires};{milliseconds};{:016x}",
-        writer.0
-    )
-}
-
-pub(crate) fn parse_override(
-    value: &str,
-    clocks: Clocks<'_>,
-) -> Option<(OverrideTarget, Override)> {
-    let fields: Vec<&str> = value.split(';').collect();
-    let [name, kind, setting, expires, milliseconds, writer] = fields[..] else {
-        return None;
-    };
-    let target = match kind {
-        "holder" => parse_vip(name).ok()?,
-        _ => parse_backend(name).or_else(|_| parse_node(name)).ok()?,
-    };
-    let setting = match kind {
-        "state" => OverrideValue::State(setting.parse().ok()?),
-        "weight" if setting == "-" => OverrideValue::Weight(None),
-        "weight" => {
-            OverrideValue::Weight(Some(setting.parse().ok().filter(|weight| *weight <= 256)?))
+/// Whether an operator could have set this override.
+fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
+    let parsed = match (target, entry.value) {
+        (OverrideTarget::Vip { vip }, OverrideValue::Holder(_)) => parse_vip(vip).ok(),
+        (OverrideTarget::Node { node }, OverrideValue::State(_)) => parse_node(node).ok(),
+        (_, OverrideValue::State(_) | OverrideValue::Weight(None | Some(..=256))) => {
+            parse_backend(&target_text(target)).ok()
         }
-        "holder" if setting == "-" => OverrideValue::Holder(None),
-        "holder" => OverrideValue::Holder(Some(parse_member(setting)?)),
-        _ => return None,
+        _ => None,
     };
-    if matches!(
-        (&target, setting.kind()),
-        (OverrideTarget::Node { .. }, OverrideKind::Weight)
-    ) {
-        return None;
-    }
-    let expires = match expires {
-        "-" => None,
-        at => Some(at.parse::<u64>().ok()?),
-    };
-    let milliseconds = milliseconds.parse().ok().filter(|at| *at < LATEST_STAMP)?;
-    let stamp = Stamp {
-        milliseconds,
-        writer: parse_member(writer)?,
-    };
-    // The time is that of the node on which the operator set the override.
-    let wall = clocks
-        .wall
-        .saturating_add_signed(clocks.ahead.get(&stamp.writer).copied().unwrap_or(0));
-    let ends = expires.map(|at| clocks.now + Duration::from_millis(at.saturating_sub(wall)));
-    Some((
-        target,
-        Override {
-            value: setting,
-            stamp,
-            expires_unix_ms: expires,
-            expires_at: ends,
-        },
-    ))
-}
-
-fn parse_member(id: &str) -> Option<MemberId> {
-    u64::from_str_radix(id, 16).ok().map(MemberId)
+    parsed.as_ref() == Some(target) && entry.stamp.milliseconds < LATEST_STAMP
 }
 
 /// The fuzzing target: reads a member's values from lines of the form `key=value`.
@@ -419,25 +362,13 @@ fn verdict(letter: char) -> Option<Verdict> {
         .find(|verdict| self::letter(*verdict) == letter)
 }
 
-fn id(name: &str) -> String {
-    format!("{:016x}", member_id(name).0)
-}
-
 pub(crate) fn secret_value(ids: &[u32]) -> (String, String) {
-    (
-        SECRETS.into(),
-        ids.iter().map(u32::to_string).collect::<Vec<_>>().join(","),
-    )
+    (SECRETS.into(), write(&ids))
 }
 
 /// The ids of the secrets that a member accepts.
 pub(crate) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
-    values
-        .get(SECRETS)
-        .into_iter()
-        .flat_map(|ids| ids.split(','))
-        .map_while(|id| id.parse().ok())
-        .collect()
+    read(values, SECRETS).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -445,8 +376,7 @@ mod tests {
     use std::sync::LazyLock;
 
     use super::*;
-    use chinthe_core::AdminState;
-    use chinthe_report::status::ProblemKind;
+    use chinthe_core::{AdminState, Stamp};
     use proptest::prelude::*;
 
     const CLOCKS: Clocks<'static> = Clocks {
@@ -454,6 +384,14 @@ mod tests {
         now: Time::from_nanos(5_000_000_000),
         ahead: &BTreeMap::new(),
     };
+
+    fn override_value(target: &OverrideTarget, entry: &Override) -> String {
+        write(&(target, entry))
+    }
+
+    fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
+        overrides(&[(format!("{OVERRIDE}0"), value.to_owned())].into(), clocks).next()
+    }
 
     fn entry(setting: OverrideValue, expires: Option<u64>) -> Override {
         let stamp = Stamp {
@@ -470,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_override_has_the_text_of_version_0_2_0_and_parses_to_the_same_override() {
+    fn a_published_override_has_the_stored_text_and_parses_to_the_same_override() {
         let mut stored = include_str!("../../../tests/versions/0.3.0/overrides.txt").lines();
         let backend = OverrideTarget::Backend {
             service: "myweb".into(),
@@ -542,22 +480,28 @@ mod tests {
 
     #[test]
     fn invalid_overrides_are_ignored() {
+        let value = |target: &str, value: &str, stamp: u64| {
+            format!(
+                r#"[{target},{{"value":{value},"stamp":{{"milliseconds":{stamp},"writer":10}}}}]"#
+            )
+        };
+        let node = r#"{"Node":{"node":"ha1"}}"#;
+        let backend = r#"{"Backend":{"service":"a","backend":"b"}}"#;
+        let drain = r#"{"State":"drain"}"#;
+        assert!(parse_override(&value(node, drain, 5), CLOCKS).is_some());
         for value in [
-            "",
-            "ha1;state;drain;-;5",
-            "ha1;state;drain;-;5;zz",
-            "ha1;state;sleep;-;5;0a",
-            "ha1;weight;5;-;5;0a",
-            "a/b;holder;0a;-;5;0a",
-            "vi_1;holder;moon;-;5;0a",
-            "a/b;weight;257;-;5;0a",
-            "a/b/c;state;drain;-;5;0a",
-            "a b;state;drain;-;5;0a",
-            "*/*;state;drain;-;5;0a",
-            "ha1;state;drain;-;999999999999999;0a",
-            "ha1;state;drain;soon;5;0a",
+            String::new(),
+            value(node, r#"{"State":"sleep"}"#, 5),
+            value(node, r#"{"Weight":5}"#, 5),
+            value(backend, r#"{"Holder":10}"#, 5),
+            value(backend, r#"{"Weight":257}"#, 5),
+            value(r#"{"Vip":{"vip":"vi_1"}}"#, drain, 5),
+            value(r#"{"Backend":{"service":"a","backend":"b/c"}}"#, drain, 5),
+            value(r#"{"Node":{"node":"a b"}}"#, drain, 5),
+            value(r#"{"Everywhere":{"backend":"*"}}"#, drain, 5),
+            value(node, drain, 999_999_999_999_999),
         ] {
-            assert_eq!(parse_override(value, CLOCKS), None, "{value}");
+            assert_eq!(parse_override(&value, CLOCKS), None, "{value}");
         }
     }
 
@@ -592,19 +536,14 @@ mod tests {
 
     #[test]
     fn a_published_problem_is_read_by_the_others_and_a_long_one_is_shortened() {
-        let problem = |kind, message: &str| ProblemText {
-            nodes: Vec::new(),
-            kind,
-            subject: "disk".into(),
-            message: message.into(),
-            hint: "run it by hand".into(),
+        let fails = Problem::NotifyFailed {
+            vip: "vi_1".into(),
+            reason: "exit status \"1\"".into(),
         };
-        let fails = problem(
-            ProblemKind::CheckFails,
-            "check `disk` fails: exit status \"1\"",
-        );
-        let long = problem(ProblemKind::ReloadRefused, &"\"é\n".repeat(300));
-        let seen_by_all = problem(ProblemKind::VipWithoutHolder, "no node holds `vi_1`");
+        let long = Problem::ReloadRefused {
+            error: "\"é\n".repeat(3000),
+        };
+        let seen_by_all = Problem::NodeStarting {};
         let values: BTreeMap<String, String> =
             problem_values(&[fails.clone(), seen_by_all, long]).collect();
         assert_eq!(values.len(), MAX_PROBLEMS);
@@ -615,10 +554,19 @@ mod tests {
         );
         let read = problems(&values);
         assert_eq!((read.len(), &read[0]), (2, &fails));
-        assert!(
-            read[1].message.starts_with("\"??\"??"),
-            "{}",
-            read[1].message
+        let message = read[1].describe("ha1").message;
+        assert!(message.contains("\"?\n\"?"), "{message}");
+    }
+
+    #[test]
+    fn a_problem_of_a_newer_version_is_shown_by_its_kind() {
+        let values = [(
+            format!("{PROBLEM}0"),
+            r#"{"moon_is_full":{"phase":1}}"#.to_owned(),
+        )];
+        assert_eq!(
+            problems(&values.into()),
+            [Problem::Other("moon_is_full".into())]
         );
     }
 

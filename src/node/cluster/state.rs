@@ -14,9 +14,9 @@ use crate::cluster::gossip_keys::{self, Clocks};
 use crate::cluster::reload_messages::{Member, Requests, View};
 use crate::cluster::scrape_targets::{ScrapeTargets, own_address};
 use crate::setup::Node;
-use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, Time, Verdict};
+use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, MemberState, Time, Verdict};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
-use chinthe_report::status::ProblemText;
+use chinthe_report::status::Problem;
 use chinthe_wire::member_id;
 
 /// The values of the other members, and what this node has made of them. A copy is cheap.
@@ -39,12 +39,12 @@ pub(crate) struct MemberValues {
     /// The ids of the secrets that each member accepts, by the member's name.
     pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
     /// The problems that each member sees, by the member's name.
-    problems: BTreeMap<String, Vec<ProblemText>>,
+    problems: BTreeMap<String, Vec<Problem>>,
 }
 
-/// Each other member's results of the checks, in the file's order. Members with another
+/// Each other member's results of the checks. Members with another
 /// configuration are missing.
-pub(crate) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
+pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>;
 
 /// What the driver has to do after new values have arrived.
 #[derive(Debug, Default)]
@@ -254,23 +254,14 @@ impl ClusterState {
     }
 
     /// The problems that the present members see, each with the member's name.
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, ProblemText)> {
-        let is_present = |name: &str| {
-            core.members()
-                .get(member_id(name))
-                .is_some_and(|member| member.is_present(now))
-        };
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
         let present = self
             .others
             .problems
             .iter()
-            .filter(|(name, _)| is_present(name));
+            .filter(|(name, _)| core.is_present(member_id(name), now));
         present
-            .flat_map(|(name, problems)| {
-                problems
-                    .iter()
-                    .map(|problem| (name.clone(), problem.clone()))
-            })
+            .flat_map(|(name, problems)| problems.iter().map(move |problem| (&**name, problem)))
             .collect()
     }
 }

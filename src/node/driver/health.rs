@@ -1,23 +1,31 @@
 //! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and
 //! its results.
 
+use std::collections::BTreeMap;
+
 use crate::report::Reporter;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
 use chinthe_core::notify::{Repetition, Schedule};
-use chinthe_core::{AdminState, CheckId, Core, Input, Service, Transition, Verdict};
+use chinthe_core::{
+    AdminState, BackendId, CheckFailure, CheckId, CommandFailure, Core, Input, Service, Transition,
+    Verdict, VipId, VipInstance,
+};
 use chinthe_health::{
-    AgentReport, CommandFailure, Commands, HealthCheckFailure, HealthCheckResult, HealthChecks,
-    LookupResult, NotifyFailure, StateChange,
+    AgentReport, Commands, HealthCheckResult, HealthChecks, LookupResult, NotifyFailure,
+    StateChange,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
+use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
 /// The thread "health", as the control loop uses it.
 pub(crate) struct Health {
     pub(super) checks: HealthChecks,
     pub(super) notify: Schedule,
+    /// The VIPs whose `notify` has failed for their latest transition.
+    notify_failures: BTreeMap<VipId, NotifyFailure>,
 }
 
 impl Health {
@@ -26,11 +34,14 @@ impl Health {
         Self {
             checks,
             notify: Schedule::default(),
+            notify_failures: BTreeMap::new(),
         }
     }
 
     /// Continues with the configuration that the core has just received.
-    pub(super) fn reload(&self, config: &Config, core: &Core) {
+    pub(super) fn reload(&mut self, config: &Config, core: &Core) {
+        self.notify_failures
+            .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.checks.replace(&config.services, &config.checks);
         // The health checks of new and changed backends have just started, also of those in
         // maintenance.
@@ -61,8 +72,8 @@ impl Health {
     }
 
     /// Starts the commands of a transition. Does not wait for them.
-    pub(super) fn notify(&mut self, transition: &Transition, node: &Node, report: &mut Reporter) {
-        report.incidents.notify_failures.remove(&transition.vip);
+    pub(super) fn notify(&mut self, transition: &Transition, node: &Node) {
+        self.notify_failures.remove(&transition.vip);
         if node
             .vip(transition.vip)
             .is_some_and(|vip| !vip.notify.is_empty())
@@ -73,14 +84,13 @@ impl Health {
     }
 
     /// Starts the commands that are due without a transition.
-    pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node, report: &Reporter) {
+    pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node) {
         for Repetition {
             transition,
             is_after_failure,
         } in self.notify.take_due(core, clock::now())
         {
-            let failure = report
-                .incidents
+            let failure = self
                 .notify_failures
                 .get(&transition.vip)
                 .filter(|_| is_after_failure);
@@ -89,6 +99,24 @@ impl Health {
                 failure.map_or(Commands::ALL, |failure| failure.commands),
                 node,
             );
+        }
+    }
+
+    /// The commands of `notify` that have failed.
+    pub(super) fn problems(&self, core: &Core) -> Vec<Problem> {
+        let problem = |(vip, failure): (&VipId, &NotifyFailure)| {
+            Some(Problem::NotifyFailed {
+                vip: core.vip(*vip)?.name().into(),
+                reason: failure.reason.clone(),
+            })
+        };
+        self.notify_failures.iter().filter_map(problem).collect()
+    }
+
+    /// Passes the core's verdict to the checks of a backend, whose pace depends on it.
+    pub(super) fn follow_verdict(&self, id: BackendId, core: &Core) {
+        if let Some((_, backend)) = core.backend(id) {
+            self.checks.set_down(id, backend.addresses_down());
         }
     }
 
@@ -103,12 +131,7 @@ impl Health {
         }
     }
 
-    pub(super) fn handle_notified(
-        &mut self,
-        change: &StateChange,
-        failure: Option<NotifyFailure>,
-        report: &mut Reporter,
-    ) {
+    pub(super) fn handle_notified(&mut self, change: &StateChange, failure: Option<NotifyFailure>) {
         let vip = &change.vip.name;
         let state = change.state();
         let transition = &change.transition;
@@ -119,10 +142,8 @@ impl Health {
             .notify
             .record_result(transition, failure.is_some(), clock::now())
         {
-            report.incidents.notify_failures.remove(&transition.vip);
-            report
-                .incidents
-                .notify_failures
+            self.notify_failures.remove(&transition.vip);
+            self.notify_failures
                 .extend(failure.map(|failure| (transition.vip, failure)));
         }
     }
@@ -146,70 +167,55 @@ pub(super) fn read_health_check(
     }
     let service = service.name();
     let backend = backend.name();
-    let outcome = result.outcome.as_ref().map_err(HealthCheckFailure::label);
+    let outcome = result.outcome.as_ref().map_err(CheckFailure::kind);
     report.metrics.backend(id)?.count_check(outcome.copied());
     if let Err(reason) = &result.outcome {
         tracing::debug!(service, backend, %reason, "health check failed");
-        if matches!(reason, HealthCheckFailure::Resources) {
+        if matches!(reason, CheckFailure::Resources) {
             report.incidents.record_shortage(clock::now());
             return None;
         }
-        report
-            .incidents
-            .backend_failures
-            .insert((id, address), reason.clone());
     }
-    let success = result.outcome.is_ok();
+    let failure = result.outcome.clone().err();
     Some(match repeated_at {
         None => Input::HealthChecked {
             backend: id,
             address,
-            success,
+            failure,
         },
         Some(at) => Input::HealthRepeated {
             backend: id,
             address,
-            success,
+            failure,
             at: clock::now() - at.elapsed(),
         },
     })
 }
 
-pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &mut Reporter) -> Option<Input> {
+pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> Option<Input> {
     let AgentReport {
         backend: id,
         address,
         advice,
         reason,
-        ..
     } = agent;
     let (_, backend) = core.backend(id)?;
     if !backend.has_endpoint(Some(address)) {
         return None;
     }
-    if let Some(reason) = reason {
-        let failure = HealthCheckFailure::Agent(reason);
-        report
-            .metrics
-            .backend(id)?
-            .count_check(Err(failure.label()));
-        report
-            .incidents
-            .backend_failures
-            .insert((id, Some(address)), failure);
+    let failure = reason.map(CheckFailure::Agent);
+    if let Some(failure) = &failure {
+        report.metrics.backend(id)?.count_check(Err(failure.kind()));
     }
     Some(Input::Advised {
         backend: id,
         address,
         advice,
+        failure,
     })
 }
 
-pub(super) fn read_lookup(
-    result: LookupResult,
-    core: &Core,
-    report: &mut Reporter,
-) -> Option<Input> {
+pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
     let LookupResult {
         backend: id,
         name,
@@ -244,14 +250,11 @@ pub(super) fn read_lookup(
             .emit();
         }
     }
-    match failure {
-        Some(failure) => report.incidents.lookup_failures.insert(id, failure),
-        None => report.incidents.lookup_failures.remove(&id),
-    };
     Some(Input::Resolved {
         backend: id,
         name,
         addresses,
+        failure,
     })
 }
 
@@ -261,13 +264,9 @@ pub(super) fn read_check(
     config: &Config,
     report: &mut Reporter,
 ) -> Option<Input> {
-    match outcome {
-        Err(CommandFailure::Resources) => {
-            report.incidents.record_shortage(clock::now());
-            return None;
-        }
-        Err(failure) => _ = report.incidents.check_failures.insert(id, failure.clone()),
-        Ok(()) => {}
+    if *outcome == Err(CommandFailure::Resources) {
+        report.incidents.record_shortage(clock::now());
+        return None;
     }
     let check = config.checks.iter().find(|check| check.id == id)?;
     Some(match (outcome, &check.kind) {
@@ -281,7 +280,7 @@ pub(super) fn read_check(
         },
         _ => Input::CommandChecked {
             check: id,
-            success: outcome.is_ok(),
+            failure: outcome.clone().err(),
         },
     })
 }

@@ -14,52 +14,48 @@
 pub(crate) mod health;
 pub(crate) mod network;
 mod overrides;
-mod saved;
+pub(crate) mod upgrade;
 
+use std::iter;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, iter};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Signal, geteuid, getpid, kill_process};
+use rustix::process::geteuid;
 use tokio::sync::oneshot;
 
 use self::health::Health;
 use self::network::Network;
-use self::saved::State;
+use self::upgrade::Inheritance;
 use crate::background::inbox::{DriverInbox, Notification};
 use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
-use crate::setup::listeners::{Opened, Ports};
+use crate::setup::listeners::Opened;
 use crate::setup::settings::core_settings;
-use crate::setup::validation::{Running, Valid};
+use crate::setup::validation::Valid;
 use crate::setup::voters::RunningVoters;
 use crate::setup::{Node, vip_addresses};
-use crate::upgrade::{
-    AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor,
-    Purpose, Reason, Replaced, Requester, Sockets, failure,
-};
-use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
+use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
+use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{Round, Step};
 use chinthe_core::supervisor::Action;
 use chinthe_core::{
-    self as core, Cause, Claimant, Core, Input, Output, ProbeMethod, Time, VipState,
+    self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipId, VipState,
 };
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
-use chinthe_privileged::guard::{Order, SpareOwner, clock};
-use chinthe_privileged::launcher::files::FilesDigest;
-use chinthe_privileged::launcher::{Launcher, Role};
+use chinthe_privileged::guard::{Order, clock};
+use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
 };
-use chinthe_report::telemetry::{Event, VERSION, milliseconds};
+use chinthe_report::telemetry::{Event, milliseconds};
 use chinthe_wire::seal::Channel;
 
 /// The number of packets from the guard that are handled before the loop turns to its other inputs.
@@ -88,14 +84,6 @@ pub(super) struct Driver {
     pub(super) stop: Option<Stop>,
 }
 
-/// What a new daemon has prepared, and uses only after it has taken over.
-pub(super) struct Inheritance {
-    pub(super) link: Link,
-    pub(super) sockets: Sockets,
-    pub(super) listeners: Opened,
-    pub(super) files: FilesDigest,
-}
-
 /// Why the control loop has ended.
 pub(super) enum End {
     /// The node has stopped; with the reason if no operator has stopped it.
@@ -121,7 +109,9 @@ impl Driver {
         for input in self.services.listening_changes(&self.core, &self.node) {
             self.core.record(input, clock::now());
         }
-        if let Some(Err(error)) = inheritance.map(|inheritance| self.take_over(inheritance)) {
+        if let Some(Err(error)) =
+            inheritance.map(|inheritance| upgrade::take_over(&mut self, inheritance))
+        {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return End::Unused;
         }
@@ -164,15 +154,14 @@ impl Driver {
                 Step::Guard(action) => self.supervise_guard(action),
                 Step::Report => {
                     self.update_adoption();
-                    self.health
-                        .repeat_notify(&self.core, &self.node, &self.report);
+                    self.health.repeat_notify(&self.core, &self.node);
                     self.look_for_causes();
                     self.report_if_idle();
                     self.report
                         .systemd
                         .tick(self.stop.is_some(), self.round.woke_at());
-                    if let Some((new, reason)) = self.continue_upgrade() {
-                        return End::Replaced(Box::new(self.retire(new, reason)));
+                    if let Some((new, reason)) = upgrade::continue_attempt(&mut self) {
+                        return End::Replaced(Box::new(upgrade::retire(self, new, reason)));
                     }
                 }
                 Step::CloseListeners => self.services.proxy.close_listeners(),
@@ -468,7 +457,7 @@ impl Driver {
                     // Fails if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
                 }
-                Notification::StartNewDaemon(reason) => self.start_new_daemon(reason),
+                Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
                 Notification::Reload(checked, requester) => self.reload(checked, requester),
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
@@ -500,20 +489,16 @@ impl Driver {
         let core = &self.core;
         let report = &mut self.report;
         let input = match result {
-            HealthReport::Backend(result) => health::read_health_check(&result, core, report),
-            HealthReport::Agent(agent) => {
-                self.services.set_agent_limit(&agent, core, &self.node);
-                health::read_agent(agent, core, report)
-            }
-            HealthReport::Lookup(result) => {
-                let has_changed = result.has_changed;
-                let input = health::read_lookup(result, core, report);
+            HealthReport::Backend(result) => {
+                let input = health::read_health_check(&result, core, report);
                 self.handle_all(Vec::from_iter(input));
-                if has_changed {
-                    self.report.incidents.retain(&self.core);
+                if result.repeated_at.is_none() {
+                    self.health.follow_verdict(result.backend, &self.core);
                 }
                 return;
             }
+            HealthReport::Agent(agent) => health::read_agent(agent, core, report),
+            HealthReport::Lookup(result) => health::read_lookup(result, core),
             HealthReport::Command { check, outcome } => {
                 let from = core.check_result(check).verdict;
                 let input = health::read_check(check, &outcome, &self.node.config, report);
@@ -535,7 +520,7 @@ impl Driver {
                 return;
             }
             HealthReport::Notified { change, failure } => {
-                return self.health.handle_notified(&change, failure, report);
+                return self.health.handle_notified(&change, failure);
             }
             HealthReport::Path { number, outcome } => {
                 // A failure can end with a hand-over before the next regular snapshot, and the log
@@ -684,8 +669,7 @@ impl Driver {
             }
             Output::Transition(transition) => {
                 self.report.status.request(None);
-                self.health
-                    .notify(&transition, &self.node, &mut self.report);
+                self.health.notify(&transition, &self.node);
                 self.report.failovers.record_transition(
                     transition,
                     &self.report.metrics,
@@ -723,6 +707,7 @@ impl Driver {
             services,
             report,
             stop,
+            health,
             ..
         } = self;
         network
@@ -735,6 +720,7 @@ impl Driver {
             guard,
             &network.cluster,
             services,
+            health.problems(core),
             stop.is_some(),
         );
     }
@@ -760,15 +746,19 @@ impl Driver {
         if self.services.paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }
-        let vips = self.core.vips().iter().zip(&self.node.config.vips);
-        let held = vips.filter(|(vip, configured)| {
-            vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp
-        });
-        if let Some(vip) = self
-            .report
-            .incidents
-            .next_probe(held.map(|(vip, _)| vip.id()), now)
-        {
+        let is_held = |vip: &VipId| {
+            self.core
+                .vip(*vip)
+                .is_some_and(|vip| vip.hold_until().is_some())
+        };
+        let probed = self
+            .node
+            .config
+            .vips
+            .iter()
+            .filter(|vip| vip.probe == ProbeMethod::Arp);
+        let held = probed.map(|vip| vip.id).filter(is_held);
+        if let Some(vip) = self.report.incidents.next_probe(held, now) {
             self.guard
                 .order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));
         }
@@ -816,10 +806,13 @@ impl Driver {
                 method: Method::NewDaemon,
                 ..
             }) => {
-                return self.start_new_daemon(Reason::Replace {
-                    changed: Some(changed),
-                    requester,
-                });
+                return upgrade::start_attempt(
+                    self,
+                    Reason::Replace {
+                        changed: Some(changed),
+                        requester,
+                    },
+                );
             }
             Ok(Checked {
                 valid,
@@ -904,363 +897,6 @@ impl Driver {
         reloaded
     }
 
-    // The replacement of the daemon, in the old daemon. See `crate::upgrade`.
-
-    /// Starts a new daemon. This one works as usual meanwhile.
-    fn start_new_daemon(&mut self, reason: Reason) {
-        let is_signal = matches!(
-            reason,
-            Reason::Replace {
-                requester: Requester { answer: None, .. },
-                ..
-            }
-        );
-        if is_signal && self.upgrade.is_some() {
-            // A signal to all processes arrives twice.
-            return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
-        }
-        let thread = self.check_can_change().and_then(|()| {
-            if self.services.old_daemons.is_full() {
-                let hint =
-                    "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
-                return Err(
-                    Failure::new("too many old daemons still have open connections", hint).into(),
-                );
-            }
-            self.start_thread(&reason)
-                .map_err(|error| failure(&error).into())
-        });
-        match thread {
-            Ok(thread) => self.upgrade = Some(Attempt::new(reason, thread)),
-            Err(refused) => self.report_refusal(reason, refused),
-        }
-    }
-
-    fn start_thread(
-        &self,
-        reason: &Reason,
-    ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
-        let mut sockets = self.admin.copy_sockets()?;
-        sockets.add_copy(
-            Purpose::Peers(self.node.identity.address),
-            self.network.peers.own_socket(),
-        )?;
-        if let Some(socket) = self.guard.instance.socket() {
-            sockets.add_copy(Purpose::Instance, socket)?;
-        }
-        if let Some(SpareOwner(socket)) = &self.guard.spare_owner {
-            sockets.add_copy(Purpose::SpareOwner(Role::Guard), socket)?;
-        }
-        self.services.forwarding.copy_sockets(&mut sockets)?;
-        self.services.old_daemons.copy_links(&mut sockets)?;
-        let predecessor = Predecessor {
-            node: self.node.identity.name.clone(),
-            node_port: self
-                .node
-                .config
-                .admin
-                .node_port
-                .as_ref()
-                .map(|listener| listener.port),
-            is_trial: matches!(reason, Reason::Trial(_)),
-            running: Running::new(&self.node, Ports::new(), self.voters()),
-        };
-        let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
-        NewDaemon::start(
-            Arc::clone(&self.launcher),
-            upgrade,
-            predecessor,
-            sockets,
-            self.services.proxy.copy_listeners(),
-        )
-    }
-
-    /// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing
-    /// to other nodes.
-    fn continue_upgrade(&mut self) -> Option<(NewDaemon, Reason)> {
-        let mut attempt = self.upgrade.take()?;
-        match (self.hand_over(&mut attempt), attempt.reason) {
-            (Ok(false), reason) => {
-                attempt.reason = reason;
-                self.upgrade = Some(attempt);
-                return None;
-            }
-            (Ok(true), Reason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
-            (Ok(true), reason) => return Some((attempt.new?, reason)),
-            (Err(refused), reason) => {
-                // Fails if the launcher is dead. Then this process dies, too.
-                let _ = self.launcher.kill(Role::NewDaemon);
-                self.report_refusal(reason, refused);
-            }
-        }
-        if attempt.reload_again {
-            request_reload();
-        }
-        None
-    }
-
-    /// True if the new daemon has accepted the state, or has passed its trial. False while the
-    /// attempt continues.
-    fn hand_over(&mut self, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
-        let Attempt {
-            deadline,
-            reload_again,
-            ..
-        } = *attempt;
-        let is_trial = matches!(attempt.reason, Reason::Trial(_));
-        let now = clock::now();
-        let request = match &attempt.reason {
-            Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
-            Reason::Trial(_) => None,
-        };
-        let Some(new) = attempt.ready_daemon(now)? else {
-            return Ok(false);
-        };
-        self.check_can_change()?;
-        let obstacle = if self.health.notify.is_running() {
-            Failure::new(
-                "a command of `notify` still runs",
-                "try again when it has ended",
-            )
-        } else if !self.core.can_save(now) || !self.guard.supervisor.is_at_rest() {
-            failure(&io::Error::other(
-                "a VIP is moving, or the guard does not work",
-            ))
-        } else if is_trial {
-            return Ok(true);
-        } else {
-            let events = self.report.events.log.save();
-            let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
-            // The time of the offer begins after this work.
-            let now = clock::now();
-            let state = State {
-                events,
-                reloaded,
-                reload_again,
-                ..self.save(now)
-            };
-            // The holds and the fence that `save` has renewed outlast the offer.
-            return Ok(new
-                .offer(&state, now, self.core.timing().hold() / 2)
-                .map_err(|error| failure(&error))?);
-        };
-        if now < deadline {
-            Ok(false)
-        } else {
-            Err(obstacle.into())
-        }
-    }
-
-    fn report_refusal(&mut self, reason: Reason, refused: ErrorReport) {
-        match reason {
-            Reason::Replace { requester, .. } => self.report_reload(Err(refused), requester),
-            Reason::Trial(answer) => drop(answer.send(Err(refused))),
-        }
-    }
-
-    fn save(&mut self, now: Time) -> State {
-        let core = self.core.save(now);
-        self.carry_out_outputs();
-        let vips = || self.core.vips().iter().map(core::VipInstance::id);
-        State {
-            version: VERSION.into(),
-            started_at: self.report.started_at,
-            core,
-            envelopes: self.network.peers.save(),
-            locations: self.guard.places(),
-            routes: self.guard.routes.clone(),
-            fence_missing: self.guard.fence_missing.clone(),
-            changed_at: vips()
-                .map(|vip| (vip, self.report.failovers.state_since(vip)))
-                .collect(),
-            failed_notify: self
-                .health
-                .notify
-                .owed()
-                .map(|(vip, cause)| (vip, cause.as_str().into()))
-                .collect(),
-            left: self.network.cluster.expected_nodes.left.clone(),
-            edits: self.network.cluster.expected_nodes.edits.clone(),
-            ..State::of_cluster(&self.core)
-        }
-    }
-
-    /// Ends everything except the open connections, after the new daemon has accepted the state.
-    fn retire(mut self, mut new: NewDaemon, reason: Reason) -> Replaced {
-        self.admin.pause.send_replace(true);
-        drop(self.network.gossip);
-        let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
-        self.services.proxy.pass_listeners_on();
-        self.services.proxy.set_forwarded(Forwarded::default());
-        if let Ok((
-            Message::Running {
-                has_forwarder: false,
-            },
-            _,
-        )) = running
-        {
-            self.services.forwarding.stop();
-        }
-        if let Reason::Replace {
-            changed,
-            requester: Requester { answer, .. },
-        } = reason
-        {
-            let outcome = match running {
-                Ok(_) => Ok(Reloaded {
-                    changed: new.changes(changed),
-                    config: new.config,
-                    ..Reloaded::default()
-                }),
-                Err(error) => Err(Failure::new(
-                    format!("the new daemon has failed after it took over: {error}"),
-                    "see `chinthe status` and the log",
-                )
-                .into()),
-            };
-            // Fails if the client has closed its connection.
-            let _ = answer.map(|answer| answer.send(outcome));
-        }
-        Replaced {
-            link: new.link,
-            pools: self.services.pools(&self.core, &self.node),
-            services: self.node.config.services.clone(),
-            guard: self.guard.into_guard(),
-        }
-    }
-
-    // The replacement of the daemon, in the new daemon.
-
-    /// Waits for the state of the old daemon, and continues its work. Fails if the old daemon
-    /// continues itself.
-    fn take_over(&mut self, inheritance: Inheritance) -> io::Result<()> {
-        let Inheritance {
-            mut link,
-            mut sockets,
-            listeners,
-            files,
-        } = inheritance;
-        let state: State = loop {
-            link.send(&Message::Ready {
-                version: VERSION.into(),
-                config: self.node.digest.clone(),
-            })?;
-            if let Some(state) = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)? {
-                break state;
-            }
-        };
-        self.launcher.take_over()?;
-        if let Some(socket) = sockets.take(&Purpose::SpareOwner(Role::Guard)) {
-            self.guard.spare_owner = Some(SpareOwner(socket));
-        }
-        self.launcher.kill(Role::Guard)?;
-        self.restore(&state, clock::now());
-        while let Some(action) =
-            self.guard
-                .supervisor
-                .next_action(&mut self.core, clock::now(), clock::now())
-        {
-            self.supervise_guard(action);
-        }
-        self.carry_out_outputs();
-
-        let streams = listeners
-            .iter()
-            .filter(|(listener, _)| listener.transport == Transport::Tcp);
-        for socket in streams.flat_map(|(_, sockets)| sockets) {
-            // This also changes the length of an inherited queue.
-            if let Err(error) = socket.listen(self.node.config.proxy.backlog.into()) {
-                tracing::error!(%error, "a proxy worker can't listen");
-            }
-        }
-        self.services
-            .apply(listeners, &self.core, &self.node, clock::now());
-        let has_forwarder = self.services.forwarding.status().is_some();
-        if has_forwarder {
-            // Its rules stay until the new forwarder replaces them.
-            self.services.forwarding.inherit_sockets(&mut sockets);
-            self.launcher.kill(Role::Forwarder)?;
-        }
-        self.launcher.upgrade()?;
-        self.launcher.keep_files(files);
-        if has_forwarder {
-            // Only now, because the launcher's channel to a forwarder does not outlast its upgrade.
-            self.update_services();
-        }
-        Event::NodeUpgraded {
-            node: &self.node.identity.name,
-            from: &state.version,
-            to: VERSION,
-        }
-        .emit();
-        if let Some((changed, by)) = &state.reloaded {
-            self.report.metrics.reloaded(true);
-            Event::ConfigReloaded {
-                config: &self.node.digest,
-                changed,
-                by,
-            }
-            .emit();
-        }
-        self.publish_snapshot();
-        self.admin.pause.send_replace(false);
-        // Fails if the old daemon was killed.
-        let _ = link.send(&Message::Running { has_forwarder });
-        self.services.old_daemons.add(link);
-        while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
-            self.services.old_daemons.add(Link::new(socket));
-        }
-        if sockets
-            .iter()
-            .any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _)))
-        {
-            self.services.old_daemons.close_udp_listeners();
-        }
-        if state.reload_again {
-            request_reload();
-        }
-        Ok(())
-    }
-
-    fn restore(&mut self, state: &State, now: Time) {
-        self.network
-            .peers
-            .restore(&state.envelopes, state.senders().collect(), now);
-        self.core.restore(&state.core, state.inputs(now), now);
-        self.report.started_at = state.started_at;
-        self.report.events.inherit(state.events.clone());
-        let is_down = |id| {
-            self.core
-                .backend(id)
-                .is_some_and(|(_, one)| one.verdict() == core::Verdict::Down)
-        };
-        self.report.metrics.set_down(is_down);
-        self.report.status.restore_members(&self.core, now);
-        self.network
-            .cluster
-            .expected_nodes
-            .left
-            .clone_from(&state.left);
-        self.network
-            .cluster
-            .expected_nodes
-            .edits
-            .clone_from(&state.edits);
-        let owed = state
-            .failed_notify
-            .iter()
-            .map(|(vip, cause)| (*vip, cause.parse().unwrap_or(Cause::Ready)));
-        self.health.notify.restore(&owed.collect(), &self.core, now);
-        for (vip, since) in &state.changed_at {
-            self.report
-                .failovers
-                .restore(*vip, *since, self.core.holder(*vip, now));
-        }
-        self.guard.record_former_routes(&state.routes);
-        self.guard
-            .restore(&state.locations, state.fence_missing.clone(), &self.core);
-    }
-
     // The stop.
 
     fn begin_stop(&mut self, error: Option<Failure>) {
@@ -1279,9 +915,4 @@ impl Driver {
         }
         self.handle(Input::Shutdown);
     }
-}
-
-fn request_reload() {
-    // A process can always send itself a signal.
-    let _ = kill_process(getpid(), Signal::HUP);
 }

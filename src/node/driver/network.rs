@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::background::{SeedName, seed_names};
+use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
 use crate::cluster::reload_messages::Requests;
 use crate::cluster::scrape_targets::own_address;
@@ -17,12 +19,16 @@ use crate::setup::Node;
 use crate::setup::settings::known_addresses;
 use chinthe_config::identity::{self, ThisHost};
 use chinthe_config::{Failure, MAX_NODES};
-use chinthe_core::{Advertisement, Core, Input, Member, MemberId, MemberState, Message, Time};
+use chinthe_core::{
+    Advertisement, Core, Incarnation, Input, Member, MemberId, MemberState, Message, Override,
+    OverrideTarget, Time,
+};
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::guard::clock;
 use chinthe_report::telemetry::Event;
-use chinthe_wire::seal::{Channel, Keyring};
+use chinthe_wire::message;
+use chinthe_wire::seal::{Channel, Keyring, SavedEnvelope};
 
 /// More datagrams than fit into the buffers of the sockets. So a round reads all that arrived
 /// before it, and a flood can't keep it reading.
@@ -56,6 +62,27 @@ pub(crate) struct Network {
     may_publish_at: Time,
 }
 
+/// What the network of a new daemon inherits.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedNetwork {
+    envelopes: Vec<SavedEnvelope>,
+    members: Vec<SavedMember>,
+    /// Each with the time at which it expires.
+    overrides: Vec<(OverrideTarget, Override, Option<Time>)>,
+    expected_nodes: ExpectedNodes,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedMember {
+    id: MemberId,
+    address: IpAddr,
+    incarnation: Incarnation,
+    seen_at: Time,
+    /// As on the network.
+    advertisement: Vec<u8>,
+}
+
 impl Network {
     pub(crate) fn new(peers: Peers, gossip: Gossip, node: &Node, is_name_chosen: bool) -> Self {
         Self {
@@ -71,6 +98,63 @@ impl Network {
             published_revision: None,
             may_publish_at: Time::ZERO,
         }
+    }
+
+    pub(super) fn save(&self, core: &Core) -> SavedNetwork {
+        let members = core.members().iter().map(|(id, member)| SavedMember {
+            id,
+            address: member.address(),
+            incarnation: member.incarnation(),
+            seen_at: member.last_seen_at(),
+            advertisement: message::encode(&Message::Advertisement(member.advertisement().clone())),
+        });
+        let overrides = core
+            .overrides()
+            .iter()
+            .map(|(target, entry)| (target.clone(), *entry, entry.expires_at));
+        SavedNetwork {
+            envelopes: self.peers.save(),
+            members: members.collect(),
+            overrides: overrides.collect(),
+            expected_nodes: self.cluster.expected_nodes.clone(),
+        }
+    }
+
+    /// Continues after an old daemon. Returns its members and overrides as inputs for the core, each
+    /// with the time of its arrival.
+    pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
+        let senders = saved
+            .members
+            .iter()
+            .map(|member| (member.id, member.address));
+        self.peers.restore(&saved.envelopes, senders.collect(), now);
+        self.cluster.expected_nodes = saved.expected_nodes;
+        let members = saved.members.iter().filter_map(|member| {
+            let input = Input::Received {
+                from: member.id,
+                address: member.address,
+                incarnation: member.incarnation,
+                message: message::decode(&member.advertisement).ok()?,
+                age: Duration::ZERO,
+            };
+            Some((input, member.seen_at))
+        });
+        let overrides = saved
+            .overrides
+            .into_iter()
+            .map(|(target, entry, expires_at)| {
+                (
+                    Input::Override {
+                        target,
+                        entry: Override {
+                            expires_at,
+                            ..entry
+                        },
+                    },
+                    now,
+                )
+            });
+        members.chain(overrides).collect()
     }
 
     /// Returns the messages for the core, and whether a peer waits for a first advertisement of

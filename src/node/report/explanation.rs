@@ -136,11 +136,7 @@ impl Explainer<'_> {
             }
             Tracked::Service(service) => Some(self.core.service(service)?.is_reached_by(id).into()),
             Tracked::Check(check) if is_own => Some(self.core.check_result(check)),
-            Tracked::Check(_) => self
-                .check_results
-                .get(&id)?
-                .get(self.config.position(tracked)?)
-                .copied(),
+            Tracked::Check(check) => self.check_results.get(&id)?.get(&check).copied(),
         }
     }
 
@@ -193,7 +189,7 @@ impl Explainer<'_> {
             }
         };
         let takes_over = of_policy.is_some_and(Reason::is_brief);
-        let is_address_answered = of_policy == Some(Reason::AddressAnswered);
+
         let base_priority = if !view.is_comparable {
             view.priority()
         } else if self.is_witness(view.name) {
@@ -229,7 +225,6 @@ impl Explainer<'_> {
             contributions: contributions.collect(),
             reason,
             takes_over,
-            is_address_answered,
         }
     }
 

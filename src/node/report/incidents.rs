@@ -1,16 +1,10 @@
-//! What has gone wrong lately, as far as the core does not store it: the reasons that the status
-//! shows.
+//! What has gone wrong lately, as far as no other part of the node stores it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use jiff::Timestamp;
-
-use chinthe_core::{
-    Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId, VipInstance,
-};
-use chinthe_health::{CommandFailure, HealthCheckFailure, NotifyFailure};
+use chinthe_core::{Core, Mac, ServiceId, Time, VipId};
 use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
@@ -37,16 +31,6 @@ const MAX_REFUSED: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Incidents {
-    /// The latest failed health check of each address of a backend.
-    pub(crate) backend_failures: BTreeMap<(BackendId, Option<SocketAddr>), HealthCheckFailure>,
-    /// Since when each backend that is down has been so.
-    pub(crate) down_since: BTreeMap<BackendId, Timestamp>,
-    /// Why the lookup of a backend's name fails.
-    pub(crate) lookup_failures: BTreeMap<BackendId, String>,
-    /// The latest failure of each `[[check]]`.
-    pub(crate) check_failures: BTreeMap<CheckId, CommandFailure>,
-    /// The VIPs whose `notify` has failed for their latest transition, with the reason.
-    pub(crate) notify_failures: BTreeMap<VipId, NotifyFailure>,
     refused: BTreeMap<IpAddr, Refused>,
     /// For each service that has reached a limit of connections: the source of most of them, if
     /// there was one.
@@ -86,16 +70,10 @@ impl Incidents {
         peer_at: impl Fn(IpAddr) -> Peer,
         shortage_at: Option<Time>,
         now: Time,
-    ) -> Vec<Problem<'_>> {
-        let refused = self.refused(now).map(|(address, reject)| match reject {
-            Reject::Own => Problem::NameTaken {
-                peer: peer_at(address),
-            },
-            _ => Problem::PeerRefused {
-                peer: peer_at(address),
-                reject,
-            },
-        });
+    ) -> Vec<Problem> {
+        let refused = self
+            .refused(now)
+            .filter_map(|(address, reject)| Problem::of_refused(peer_at(address), reject));
         let drops_copies = self
             .copies_dropped_at
             .is_some_and(|at| now.since(at) < DROPS_COUNT_FOR);
@@ -113,7 +91,7 @@ impl Incidents {
             )
             .chain(
                 self.reload_error
-                    .as_deref()
+                    .clone()
                     .map(|error| Problem::ReloadRefused { error }),
             )
             .collect()
@@ -127,36 +105,8 @@ impl Incidents {
         }
     }
 
-    /// Why the first address of a backend with a failed health check has failed.
-    pub(crate) fn backend_failure(&self, backend: &Backend) -> Option<&HealthCheckFailure> {
-        backend
-            .endpoints()
-            .iter()
-            .find_map(|endpoint| self.endpoint_failure(backend, endpoint))
-    }
-
-    pub(crate) fn endpoint_failure(
-        &self,
-        backend: &Backend,
-        endpoint: &Endpoint,
-    ) -> Option<&HealthCheckFailure> {
-        self.backend_failures
-            .get(&(backend.id(), endpoint.address()))
-    }
-
-    /// Removes the failures of checks, backends and addresses that no longer exist.
+    /// Removes the incidents of VIPs and services that no longer exist.
     pub(crate) fn retain(&mut self, core: &Core) {
-        self.backend_failures.retain(|(id, address), _| {
-            core.backend(*id)
-                .is_some_and(|(_, one)| one.has_endpoint(*address))
-        });
-        self.lookup_failures
-            .retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
-        self.down_since.retain(|id, _| core.backend(*id).is_some());
-        self.check_failures
-            .retain(|id, _| core.checks().contains_key(id));
-        self.notify_failures
-            .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources

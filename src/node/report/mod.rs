@@ -18,13 +18,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::event_history::EventHistory;
 use self::failovers::FailoverReport;
 use self::incidents::Incidents;
 use self::publisher::StatusPublisher;
-use self::snapshot::{Snapshot, VipFacts, mac_text};
+use self::snapshot::{Snapshot, VipFacts};
 use self::systemd::Systemd;
 use self::throttle::Throttle;
 use crate::cluster::gossip_keys::wall_clock;
@@ -35,12 +36,12 @@ use crate::setup::Node;
 use chinthe_config::Vip;
 use chinthe_core::{
     AdminState, Backend, BackendId, Claimant, Core, Override, Service, Time, Verdict,
-    VerdictChange, VipId, VipState,
+    VerdictChange, VipId, VipInstance, VipState,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::admin::ReloadResult;
-use chinthe_report::status::Status;
+use chinthe_report::status::{Problem, Summary};
 use chinthe_report::telemetry::{Event, Metrics, Tracing};
 use chinthe_wire::{member_id, seal};
 
@@ -56,13 +57,23 @@ pub(crate) struct Reporter {
     pub(crate) started_at: Time,
 }
 
+/// See [`Reporter::save`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SavedReport {
+    started_at: Time,
+    /// When the state of each VIP last changed.
+    changed_at: Vec<(VipId, Timestamp)>,
+    events: String,
+}
+
 impl Reporter {
     pub(crate) fn start(
         node: &Node,
         metrics: Metrics,
         events: EventHistory,
         tracing: Option<Tracing>,
-        summaries: watch::Receiver<Status>,
+        summaries: watch::Receiver<Summary>,
     ) -> io::Result<Self> {
         Ok(Self {
             metrics: Arc::new(metrics),
@@ -74,6 +85,32 @@ impl Reporter {
             status: StatusPublisher::default(),
             started_at: clock::now(),
         })
+    }
+
+    /// What the reporter of a new daemon inherits.
+    pub(crate) fn save(&self, core: &Core) -> SavedReport {
+        let vips = core.vips().iter().map(VipInstance::id);
+        SavedReport {
+            started_at: self.started_at,
+            changed_at: vips
+                .map(|vip| (vip, self.failovers.state_since(vip)))
+                .collect(),
+            events: self.events.log.save(),
+        }
+    }
+
+    /// Continues after an old daemon, whose state the core has already.
+    pub(crate) fn restore(&mut self, saved: SavedReport, core: &Core, now: Time) {
+        self.started_at = saved.started_at;
+        self.events.inherit(saved.events);
+        self.metrics.set_down(|id| {
+            core.backend(id)
+                .is_some_and(|(_, one)| one.verdict() == Verdict::Down)
+        });
+        self.status.restore_members(core, now);
+        for (vip, since) in saved.changed_at {
+            self.failovers.restore(vip, since, core.holder(vip, now));
+        }
     }
 
     /// Logs the changes of holders, readiness and members.
@@ -96,6 +133,7 @@ impl Reporter {
     }
 
     /// Publishes a copy of the state, from which other threads build the status.
+    #[expect(clippy::too_many_arguments, reason = "the snapshot is of all parts")]
     pub(crate) fn publish(
         &mut self,
         core: &Core,
@@ -103,6 +141,7 @@ impl Reporter {
         guard: &GuardSupervisor,
         cluster: &ClusterState,
         services: &Services,
+        failed_commands: Vec<Problem>,
         is_stopping: bool,
     ) {
         let now = clock::now();
@@ -125,10 +164,12 @@ impl Reporter {
             cluster: cluster.clone(),
             incidents: self.incidents.clone(),
             metrics: Arc::clone(&self.metrics),
-            vips: core.vips().iter().map(|vip| facts(vip.id())).collect(),
-            problems: problems
-                .map(|problem| problem.describe(&node.identity.name))
+            vips: core
+                .vips()
+                .iter()
+                .map(|vip| (vip.id(), facts(vip.id())))
                 .collect(),
+            problems: problems.chain(failed_commands).collect(),
             forwarding: services.forwarding.status(),
             fence_missing: guard.fence_missing.clone(),
             secret_ids: guard.keyring.ids(),
@@ -236,11 +277,7 @@ impl Reporter {
         if (change.from, change.to) == (Verdict::Down, Verdict::Up) {
             self.incidents.record_rise(service.id(), clock::now());
         }
-        match change.to {
-            Verdict::Down => self.incidents.down_since.insert(id, Timestamp::now()),
-            Verdict::Up | Verdict::Unknown => self.incidents.down_since.remove(&id),
-        };
-        let failure = self.incidents.backend_failure(backend);
+        let failure = backend.failure();
         let service = service.name();
         let backend = backend.name();
         self.metrics
@@ -303,7 +340,7 @@ impl Reporter {
                 if !core.members().is_member_mac(id, mac) {
                     self.incidents.record_foreign_host(id, mac, clock::now());
                 }
-                ("arp", mac_text(mac))
+                ("arp", mac.to_string())
             }
             Claimant::Member(id) => {
                 let member = core.members().get(id);

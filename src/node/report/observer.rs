@@ -1,8 +1,7 @@
 //! The status with its problems, built on the background thread from the driver's latest snapshot.
 //!
-//! A request gets the whole status. Without requests only the problems are searched, because they
-//! also go to the log, to systemd and to the other nodes. That search leaves out the details of
-//! services and VIPs without a fault.
+//! The problems are also searched without a request, because they go to the log, to systemd and to
+//! the other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,17 +12,21 @@ use tokio::sync::watch;
 use super::problem_watch::{ProblemWatch, merge};
 use super::problems;
 use super::publisher::Snapshots;
-use super::snapshot::{Snapshot, add_traffic};
+use super::snapshot::Snapshot;
 use super::traffic::TrafficWatch;
 use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys;
+use chinthe_core::Time;
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_report::status::{ProblemKind, ProblemText, Status};
-use chinthe_wire::backend_id;
+use chinthe_report::status::{Problem, ProblemKind, ProblemText, Status, Summary};
 
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+
+/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older
+/// than this.
+const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// Builds the status. The control loop never takes its lock.
 pub(crate) struct Observer {
@@ -63,65 +66,36 @@ impl Observer {
             .unwrap_or_default()
     }
 
-    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and details only where
-    /// there is a fault.
-    pub(crate) fn status(&self, snapshot: &Snapshot, is_complete: bool) -> Status {
+    pub(crate) fn status(&self, snapshot: &Snapshot) -> Status {
         let counters = self.counters();
-        let (mut status, _) = self.observe(snapshot, &counters, is_complete);
-        if is_complete {
-            add_traffic(&mut status, &counters);
-        }
-        status.set_age(clock::now().since(snapshot.now));
-        status
+        let own = self.own_problems(snapshot, &counters);
+        let now = clock::now();
+        snapshot.status(&counters, all_problems(snapshot, &own, now), now)
     }
 
-    /// The status with the problems of all nodes, and those that this node sees itself.
-    fn observe(
-        &self,
-        snapshot: &Snapshot,
-        counters: &Counters,
-        is_complete: bool,
-    ) -> (Status, Vec<ProblemText>) {
+    pub(crate) fn summary(&self, snapshot: &Snapshot) -> Summary {
+        let own = self.own_problems(snapshot, &self.counters());
+        snapshot.summary(all_problems(snapshot, &own, clock::now()))
+    }
+
+    /// The problems that this node sees itself, and that have lasted for long enough.
+    fn own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let History {
-            traffic,
-            problems,
-            knows_cluster,
-        } = &mut *history;
-        let now = snapshot.now;
-        traffic.update(&snapshot.node.config, counters, now);
-        let mut status = snapshot.status(is_complete, |configured, service| {
-            problems::has_fault(snapshot, configured, service, traffic)
-        });
-        for service in status
-            .services
-            .iter_mut()
-            .filter(|_| !traffic.full_backends.is_empty())
-        {
-            for backend in &mut service.backends {
-                backend.was_full = traffic
-                    .full_backends
-                    .contains_key(&backend_id(&service.name, &backend.name));
-            }
-        }
-        *knows_cluster |= problems::knows_cluster(&status, now.since(snapshot.started_at));
-        let own = problems.update(
-            problems::find(snapshot, &status, traffic, counters, !*knows_cluster),
-            now,
-        );
-        status.problems = merge(
-            &status.node,
-            own.clone(),
-            snapshot.cluster.problems(&snapshot.core, now),
-        );
-        (status, own)
+        history
+            .traffic
+            .update(&snapshot.node.config, counters, snapshot.now);
+        history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
+        let mut found =
+            Vec::from_iter((!history.knows_cluster).then_some(Problem::NodeStarting {}));
+        found.extend(problems::find(snapshot, &history.traffic, counters));
+        history.problems.update(found, snapshot.now)
     }
 
     /// Searches each new snapshot for problems, and logs them. `publish` gets the values for
     /// gossip.
     pub(crate) async fn report(
         &self,
-        summaries: watch::Sender<Status>,
+        summaries: watch::Sender<Summary>,
         publish: impl Fn(Vec<(String, String)>),
     ) {
         let mut snapshots = self.snapshots.clone();
@@ -131,10 +105,14 @@ impl Observer {
         while snapshots.changed().await.is_ok() {
             if let Some(snapshot) = self.snapshot() {
                 let counters = self.counters();
-                let (summary, own) = self.observe(&snapshot, &counters, false);
-                summaries.send_replace(summary);
+                let own = self.own_problems(&snapshot, &counters);
+                summaries.send_replace(snapshot.summary(all_problems(
+                    &snapshot,
+                    &own,
+                    snapshot.now,
+                )));
                 if !snapshot.is_stopping {
-                    logged = log_new(&own, &logged);
+                    logged = log_new(&own, &snapshot.node.identity.name, &logged);
                 }
                 let values: Vec<_> = gossip_keys::problem_values(&own)
                     .chain(connections.values(&counters, snapshot.now))
@@ -149,10 +127,20 @@ impl Observer {
     }
 }
 
+/// The problems of all nodes, as of `now`.
+pub(super) fn all_problems(snapshot: &Snapshot, own: &[Problem], now: Time) -> Vec<ProblemText> {
+    let node = &snapshot.node.identity.name;
+    let age = now.since(snapshot.now);
+    let hang = (age > MAX_AGE).then(|| Problem::ControlLoopHangs { age }.describe(node));
+    let others = snapshot.cluster.problems(&snapshot.core, snapshot.now);
+    hang.into_iter().chain(merge(node, own, &others)).collect()
+}
+
 /// Logs each problem that is not among those `before`, with its hint. Returns the kinds and
 /// subjects of all.
 fn log_new(
-    problems: &[ProblemText],
+    problems: &[Problem],
+    node: &str,
     before: &BTreeSet<(ProblemKind, String)>,
 ) -> BTreeSet<(ProblemKind, String)> {
     let mut present = BTreeSet::new();
@@ -162,10 +150,10 @@ fn log_new(
         message,
         hint,
         ..
-    } in problems
+    } in problems.iter().map(|problem| problem.describe(node))
     {
-        let key = (*kind, subject.clone());
-        if kind.degrades() && *kind != ProblemKind::NodeStarting && !before.contains(&key) {
+        let key = (kind, subject);
+        if kind.degrades() && kind != ProblemKind::NodeStarting && !before.contains(&key) {
             tracing::warn!(problem = kind.as_str(), hint, "{message}");
         }
         present.insert(key);

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
-use strum::VariantArray;
 
 use crate::cluster::connections::Connections;
 use crate::cluster::state::ClusterState;
@@ -15,20 +13,14 @@ use crate::services::paths;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
-    AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget,
-    OverrideValue, Service, Time, Tracked, Verdict, VipInstance,
+    AdminState, Backend, CheckFailure, Contribution, Core, Member, MemberId, MemberState,
+    OverrideTarget, OverrideValue, Service, Time, Tracked, Verdict, Views, VipId,
 };
-use chinthe_health::HealthCheckFailure;
-use chinthe_proxy::{
-    BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
-    Ending, FIRST_BYTE_BOUNDS, Histogram, Rejection, ServiceCounters,
-};
+use chinthe_proxy::Counters;
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
-use chinthe_report::status::{
-    self, BackendTraffic, Durations, Fence, ProblemText, ProxyTraffic, ServiceTraffic, Status,
-};
+use chinthe_report::status::{self, Fence, Peer, Problem, ProblemText, Status, Summary};
 use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
-use chinthe_wire::{backend_id, member_id, service_id, vip_id};
+use chinthe_wire::{member_id, vip_id};
 
 /// What the driver publishes. It shares the configuration and the backends with the driver, so the
 /// copy takes little time.
@@ -40,10 +32,9 @@ pub(crate) struct Snapshot {
     pub(crate) incidents: Incidents,
     /// The counters for this configuration: a reload replaces them.
     pub(crate) metrics: Arc<Metrics>,
-    /// In the configuration's order.
-    pub(crate) vips: Vec<VipFacts>,
-    /// The problems of the guard and of the services.
-    pub(crate) problems: Vec<ProblemText>,
+    pub(crate) vips: BTreeMap<VipId, VipFacts>,
+    /// The problems that the guard, the services and `notify` have returned.
+    pub(crate) problems: Vec<Problem>,
     pub(crate) forwarding: Option<status::Forwarding>,
     /// Why there is no fence.
     pub(crate) fence_missing: Option<String>,
@@ -68,82 +59,27 @@ pub(crate) struct VipFacts {
 }
 
 impl Snapshot {
-    /// The status without problems and traffic. Unless it `is_complete`, it has only the details
-    /// that a problem can need: the backends of the services that `has_fault` selects, and the
-    /// candidates of VIPs without a holder or with a delayed failback.
+    /// The status with the proxy's `counters`, and the `problems` that were found in this snapshot.
     pub(crate) fn status(
         &self,
-        is_complete: bool,
-        has_fault: impl Fn(&config::Service, &Service) -> bool,
+        counters: &Counters,
+        problems: Vec<ProblemText>,
+        now: Time,
     ) -> Status {
-        let mut status = self.status_of_node(&overrides(&self.core, &self.node.identity, self.now));
-        for (shown, vip) in status.vips.iter_mut().zip(&self.node.config.vips) {
-            if is_complete || shown.holder.is_none() || !shown.damped.is_empty() {
-                shown.candidates = self.explainer().candidates(vip);
-            }
-        }
-        status.nodes_up = self.nodes_up(&status, self.cluster.scrape_targets(&self.node).keys());
-        status.services =
-            self.services(|configured, service| is_complete || has_fault(configured, service));
-        status
-    }
-
-    /// The nodes that should run. `targets` has those that the core has forgotten since their
-    /// death.
-    fn nodes_up<'a>(
-        &self,
-        status: &'a Status,
-        targets: impl Iterator<Item = &'a String>,
-    ) -> BTreeMap<String, bool> {
-        let edits = &self.cluster.expected_nodes.edits;
-        let missing = status
-            .missing_nodes
-            .iter()
-            .filter(|peer| !edits.is_added(peer));
-        let mut nodes: BTreeMap<_, _> = targets.map(|name| (name.clone(), false)).collect();
-        // A seed has no node's name, so it may be one of the targets.
-        let has_dead_target = nodes
-            .keys()
-            .any(|name| status.members.iter().all(|known| known.name != *name));
-        let missing = missing.filter(|peer| {
-            !has_dead_target || self.node.config.cluster.nodes.contains_key(&peer.name)
-        });
-        nodes.extend(missing.map(|peer| (peer.name.clone(), false)));
-        for member in &status.members {
-            if member.state == MemberState::Left || status.removed_members.contains(&member.name) {
-                nodes.remove(&member.name);
-            } else {
-                nodes.insert(member.name.clone(), member.state != MemberState::Dead);
-            }
-        }
-        nodes
-    }
-
-    fn status_of_node(&self, overrides: &OverrideList) -> Status {
-        let Self {
-            core,
-            node: Node {
-                config, identity, ..
-            },
-            ..
-        } = self;
-        let now = self.now;
+        let config = &self.node.config;
         let cluster = &config.cluster;
-        let edits = &self.cluster.expected_nodes.edits;
-        let removed = core
-            .members()
-            .iter()
-            .filter(|(_, member)| edits.is_removed(member.address()));
+        let overrides = overrides(&self.core, &self.node.identity, self.now);
+        let members = self.core.members().iter();
+        let removed = members.filter(|(_, member)| self.is_removed(member));
         let expected_members = if cluster.needs_majority {
             cluster.nodes.len()
         } else {
             cluster.nodes.len().max(cluster.seeds.len())
         };
-        let voting = ("voting".into(), !core.waits_to_vote());
         Status {
             cluster: cluster.name.clone(),
-            node: identity.name.clone(),
-            ready: core.is_ready() && !core.waits_to_vote(),
+            node: self.node.identity.name.clone(),
+            ready: self.is_ready(),
             quorum: if cluster.needs_majority {
                 "majority"
             } else {
@@ -152,13 +88,8 @@ impl Snapshot {
             .into(),
             majority: self.majority(),
             members: self.members(),
-            vips: config
-                .vips
-                .iter()
-                .zip(core.vips())
-                .zip(&self.vips)
-                .map(|((vip, election), facts)| self.vip(vip, election, facts))
-                .collect(),
+            vips: config.vips.iter().filter_map(|vip| self.vip(vip)).collect(),
+            services: self.services(counters),
             checks: config
                 .checks
                 .iter()
@@ -170,30 +101,107 @@ impl Snapshot {
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
+            problems,
+            age_ms: now.since(self.now).as_millis() as u64,
             forwarding: self.forwarding.clone(),
-            taken_at: now,
-            conditions: [
-                (
-                    "listeners".into(),
-                    core.services().iter().all(Service::is_listening),
-                ),
-                (
-                    "health checks".into(),
-                    core.services().iter().all(Service::is_round_complete),
-                ),
-                ("cluster state".into(), core.is_ready()),
-            ]
-            .into_iter()
-            .chain(cluster.needs_majority.then_some(voting))
-            .collect(),
+            conditions: self.conditions(),
             expected_members,
-            missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
+            missing_nodes: self.missing_nodes(),
             removed_members: removed
                 .map(|(_, member)| member.name().to_owned())
                 .collect(),
-            // The age and the counters are known only when a request arrives.
-            ..Status::default()
+            nodes_up: self.nodes_up(),
+            proxy: status::Proxy {
+                workers: counters.workers,
+                connections_limit: counters.connections_limit,
+                accept_pauses: counters.accept_pauses,
+            },
         }
+    }
+
+    pub(crate) fn summary(&self, problems: Vec<ProblemText>) -> Summary {
+        let node = &self.node.identity.name;
+        let vips = self.core.vips().iter();
+        Summary {
+            cluster: self.node.config.cluster.name.clone(),
+            node: node.clone(),
+            is_witness: self.explainer().is_witness(node),
+            admin: self.core.overrides().node(node, self.now),
+            conditions: self.conditions(),
+            vips: vips
+                .map(|vip| (vip.name().to_owned(), vip.state()))
+                .collect(),
+            problems,
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.core.is_ready() && !self.core.waits_to_vote()
+    }
+
+    /// What this node needs to be ready, each with whether it is met.
+    pub(super) fn conditions(&self) -> Vec<(String, bool)> {
+        let core = &self.core;
+        let mut conditions = vec![
+            (
+                "listeners".into(),
+                core.services().iter().all(Service::is_listening),
+            ),
+            (
+                "health checks".into(),
+                core.services().iter().all(Service::is_round_complete),
+            ),
+            ("cluster state".into(), core.is_ready()),
+        ];
+        conditions.extend(
+            core.quorum()
+                .map(|_| ("voting".into(), !core.waits_to_vote())),
+        );
+        conditions
+    }
+
+    pub(super) fn missing_nodes(&self) -> Vec<Peer> {
+        self.cluster
+            .expected_nodes
+            .missing(&self.core, &self.node.config, &self.node.identity)
+    }
+
+    /// Whether an operator has removed a member from the configuration after its end.
+    pub(super) fn is_removed(&self, member: &Member) -> bool {
+        self.cluster
+            .expected_nodes
+            .edits
+            .is_removed(member.address())
+    }
+
+    /// The nodes that should run. The scrape targets have those that the core has forgotten since
+    /// their death.
+    fn nodes_up(&self) -> BTreeMap<String, bool> {
+        let own = &self.node.identity.name;
+        let members = self.core.members();
+        let targets = self.cluster.scrape_targets(&self.node).into_keys();
+        let mut nodes: BTreeMap<_, _> = targets.map(|name| (name, false)).collect();
+        // A seed has no node's name, so it may be one of the targets.
+        let has_dead_target = nodes
+            .keys()
+            .any(|name| name != own && members.get(member_id(name)).is_none());
+        for peer in self.missing_nodes() {
+            let is_named = self.node.config.cluster.nodes.contains_key(&peer.name);
+            if !self.cluster.expected_nodes.edits.is_added(&peer) && (is_named || !has_dead_target)
+            {
+                nodes.insert(peer.name, false);
+            }
+        }
+        nodes.insert(own.clone(), true);
+        for (_, member) in members.iter() {
+            let state = member.state(self.now);
+            if state == MemberState::Left || self.is_removed(member) {
+                nodes.remove(member.name());
+            } else {
+                nodes.insert(member.name().to_owned(), state != MemberState::Dead);
+            }
+        }
+        nodes
     }
 
     /// Whether an override differs from the default, and applies to something in the configuration.
@@ -235,7 +243,7 @@ impl Snapshot {
         }
     }
 
-    fn explainer(&self) -> Explainer<'_> {
+    pub(super) fn explainer(&self) -> Explainer<'_> {
         let Self {
             core,
             node:
@@ -257,7 +265,7 @@ impl Snapshot {
         }
     }
 
-    fn majority(&self) -> Option<status::Majority> {
+    pub(super) fn majority(&self) -> Option<status::Majority> {
         let quorum = self.core.quorum()?;
         let voters = quorum.voters();
         let number = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
@@ -312,21 +320,18 @@ impl Snapshot {
     }
 
     fn check(&self, check: &config::Check) -> Option<status::Check> {
-        let health = self.core.checks().get(&check.id)?.verdict();
-        let failure = self
-            .incidents
-            .check_failures
-            .get(&check.id)
-            .filter(|_| health == Verdict::Down);
+        let health = self.core.checks().get(&check.id)?;
         Some(status::Check {
             name: check.name.clone(),
-            health,
-            reason: failure.map(ToString::to_string),
+            health: health.verdict(),
+            reason: health.failure().map(ToString::to_string),
         })
     }
 
-    fn vip(&self, vip: &config::Vip, election: &VipInstance, facts: &VipFacts) -> status::Vip {
+    fn vip(&self, vip: &config::Vip) -> Option<status::Vip> {
         let core = &self.core;
+        let election = core.vip(vip.id)?;
+        let facts = self.vips.get(&vip.id)?;
         let identity = &self.node.identity;
         let now = self.now;
         let address = |address: &config::VipAddress| match address.prefix {
@@ -361,7 +366,7 @@ impl Snapshot {
         let own_path_checks = paths::results(core, vip.id)
             .into_iter()
             .filter_map(|(service, works)| Some((core.service(service)?.name().to_owned(), works)));
-        status::Vip {
+        Some(status::Vip {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
             interface: vip
@@ -387,7 +392,7 @@ impl Snapshot {
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: own_path_checks.collect(),
-            candidates: Vec::new(),
+            candidates: self.explainer().candidates(vip),
             draining_connections: election.draining_connections(),
             shares: serving
                 .iter()
@@ -395,7 +400,7 @@ impl Snapshot {
                 .collect(),
             address_present: facts.is_present,
             tracks: self.tracks(vip),
-        }
+        })
     }
 
     /// The VIPs of a group have one result together.
@@ -419,39 +424,30 @@ impl Snapshot {
     }
 
     fn tracks(&self, vip: &config::Vip) -> Vec<status::Track> {
-        let tracks =
-            vip.track
-                .iter()
-                .zip(self.core.contributions(vip.id))
-                .map(|(track, contribution)| {
-                    let kind = match track.what {
-                        Tracked::Service(_) => "service",
-                        Tracked::Check(_) => "check",
-                    };
-                    let weight = match contribution {
-                        Contribution::Points(points) => points,
-                        // Without a weight, a failure excludes the node from the election, as in
-                        // keepalived.
-                        Contribution::Ineligible => 0,
-                    };
-                    status::Track {
-                        kind,
-                        name: track.name.clone(),
-                        weight,
-                    }
-                });
+        let tracks = vip.track.iter().map(|track| {
+            let kind = match track.what {
+                Tracked::Service(_) => "service",
+                Tracked::Check(_) => "check",
+            };
+            let weight = match self.core.contribution(vip.id, track.what) {
+                Some(Contribution::Points(points)) => points,
+                // Without a weight, a failure excludes the node from the election, as in
+                // keepalived.
+                Some(Contribution::Ineligible) | None => 0,
+            };
+            status::Track {
+                kind: kind.into(),
+                name: track.name.clone(),
+                weight,
+            }
+        });
         tracks.collect()
     }
 
-    fn services(
-        &self,
-        has_details: impl Fn(&config::Service, &Service) -> bool,
-    ) -> Vec<status::Service> {
+    fn services(&self, counters: &Counters) -> Vec<status::Service> {
         let others = self.cluster.connections(&self.core, self.now);
-        let enabled = self.node.config.services.iter().zip(self.core.services());
-        let enabled = enabled.map(|(service, health)| {
-            self.service(service, health, &others, has_details(service, health))
-        });
+        let services = self.node.config.services.iter();
+        let enabled = services.filter_map(|service| self.service(service, counters, &others));
         let disabled = self
             .node
             .config
@@ -468,103 +464,81 @@ impl Snapshot {
     fn service(
         &self,
         service: &config::Service,
-        health: &Service,
+        counters: &Counters,
         others: &Connections,
-        has_details: bool,
-    ) -> status::Service {
-        let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
-        // Ignore the views of members that are gone.
-        let present = self
-            .core
-            .members()
-            .alive_or_suspect(self.now)
-            .map(|(id, member)| (id, member.name()));
-        let own = &*self.node.identity.name;
-        let names: BTreeMap<_, _> = present.chain([(member_id(own), own)]).collect();
-        let shown = if has_details { health.backends() } else { &[] };
+    ) -> Option<status::Service> {
         let backends = service
             .backends
             .iter()
-            .zip(shown)
-            .map(|(configured, health)| {
-                let views = health.views().filter_members(|id| names.contains_key(&id));
-                let is_down = health.verdict() == Verdict::Down;
-                let failure = self.incidents.backend_failure(health).filter(|_| is_down);
-                status::Backend {
-                    name: configured.name.clone(),
-                    address: configured.address.to_string(),
-                    endpoints: self.endpoints(health),
-                    lookup_failure: self.incidents.lookup_failures.get(&health.id()).cloned(),
-                    health: health.verdict(),
-                    reason: match health.verdict() {
-                        Verdict::Down => failure.map(ToString::to_string),
-                        Verdict::Up if health.is_drained_by_agent() => {
-                            let source = if configured.check.agent.is_some() {
-                                "agent"
-                            } else {
-                                "health check"
-                            };
-                            Some(format!("drained by its {source}"))
-                        }
-                        Verdict::Up | Verdict::Unknown => None,
-                    },
-                    down_since: self
-                        .incidents
-                        .down_since
-                        .get(&health.id())
-                        .copied()
-                        .filter(|_| is_down),
-                    has_other_role: configured.check.tests_role
-                        && failure.is_some_and(HealthCheckFailure::is_reply),
-                    admin: health.admin(),
-                    agreed: views.agreed(),
-                    views: views
-                        .iter()
-                        .map(|(id, verdict)| (names[&id].to_owned(), verdict))
-                        .collect(),
-                    weight: health.weight().unwrap_or(configured.weight),
-                    usable: health.is_usable(),
-                    has_failed_check: health.last_checks_failed(),
-                    connections_elsewhere: elsewhere(configured.id.0).0,
-                    ..status::Backend::default()
-                }
-            });
-        status::Service {
+            .filter_map(|backend| self.backend(backend, counters, others));
+        let (connections_elsewhere, total_elsewhere) =
+            others.get(&service.id.0).copied().unwrap_or_default();
+        let counted = counters.services.get(&service.id);
+        let traffic = counted.cloned().unwrap_or_default();
+        Some(status::Service {
             name: service.name.clone(),
             enabled: true,
             backends: backends.collect(),
-            connections_elsewhere: elsewhere(service.id.0).0,
-            total_elsewhere: elsewhere(service.id.0).1,
-            up: health.is_healthy() == Some(true),
+            connections_active: traffic.active,
+            connections_total: counted.map(|counted| counted.connections),
+            connections_elsewhere,
+            total_elsewhere,
+            up: self.core.service(service.id)?.is_healthy() == Some(true),
             is_relayed: service.transport == Transport::Tcp && service.forward == Forward::Proxy,
             connections_limit: service.max_connections.map(|limit| limit as u64),
-            ..status::Service::default()
-        }
+            traffic,
+        })
     }
 
-    /// The addresses that the lookup of a backend's name has found.
-    fn endpoints(&self, backend: &Backend) -> Vec<status::Endpoint> {
-        if !backend.has_name() {
-            return Vec::new();
-        }
-        let targets = backend.targets();
-        let endpoints = backend.endpoints().iter().filter_map(|endpoint| {
-            let address = endpoint.address()?;
-            let part = targets
-                .iter()
-                .find(|(target, _)| *target == address)
-                .map_or(0.0, |(_, part)| *part);
-            let failure = self.incidents.endpoint_failure(backend, endpoint);
-            Some(status::Endpoint {
-                address: address.to_string(),
-                health: endpoint.verdict(),
-                reason: failure
-                    .filter(|_| endpoint.verdict() == Verdict::Down)
-                    .map(ToString::to_string),
-                percent: (part * 100.0).round() as u8,
-            })
+    fn backend(
+        &self,
+        configured: &config::Backend,
+        counters: &Counters,
+        others: &Connections,
+    ) -> Option<status::Backend> {
+        let id = configured.id;
+        let (_, backend) = self.core.backend(id)?;
+        let views = self.views(backend);
+        let drained = backend.is_drained_by_agent().then(|| {
+            let source = if configured.check.agent.is_some() {
+                "agent"
+            } else {
+                "health check"
+            };
+            format!("drained by its {source}")
         });
-        endpoints.collect()
+        let counted = counters.backends.get(&id);
+        let traffic = counted.cloned().unwrap_or_default();
+        Some(status::Backend {
+            name: configured.name.clone(),
+            address: configured.address.to_string(),
+            endpoints: endpoints(backend),
+            lookup_failure: backend.lookup_failure().map(str::to_owned),
+            health: backend.verdict(),
+            reason: backend.failure().map(ToString::to_string).or(drained),
+            down_since: (backend.verdict() == Verdict::Down)
+                .then_some(self.metrics.backend(id)?.changed_at()),
+            has_other_role: other_role(configured, backend).is_some(),
+            admin: backend.admin(),
+            agreed: views.agreed(),
+            views: views
+                .iter()
+                .map(|(id, verdict)| (self.member_name(id), verdict))
+                .collect(),
+            weight: backend.weight(),
+            connections_active: traffic.active,
+            connections_total: counted.map(|counted| counted.connections),
+            connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
+            usable: backend.is_usable(),
+            traffic: Some(traffic),
+        })
+    }
+
+    /// The verdicts on a backend of this node, and of the members that are present.
+    pub(super) fn views(&self, backend: &Backend) -> Views {
+        backend
+            .views()
+            .filter_members(|id| self.core.is_present(id, self.now))
     }
 
     pub(crate) fn member_name(&self, id: MemberId) -> String {
@@ -572,76 +546,37 @@ impl Snapshot {
     }
 }
 
-/// Adds the proxy's counters to a status.
-pub(super) fn add_traffic(status: &mut Status, counters: &Counters) {
-    status.proxy = ProxyTraffic {
-        workers: counters.workers,
-        connections_limit: counters.connections_limit,
-        accept_pauses: counters.accept_pauses,
-    };
-    // Traffic of which nothing has been counted yet is shown as zero.
-    let no_service = ServiceCounters::default();
-    let no_backend = BackendCounters::default();
-    for service in &mut status.services {
-        let counted = counters.services.get(&service_id(&service.name));
-        service.connections_total = counted.map(|counted| counted.connections);
-        let counted = counted.unwrap_or(&no_service);
-        service.connections_active = counted.active;
-        service.traffic = ServiceTraffic {
-            waiting: counted.waiting,
-            rejected: Rejection::VARIANTS
-                .iter()
-                .map(Into::into)
-                .zip(counted.rejected)
-                .collect(),
-            bytes_in: counted.bytes.received,
-            bytes_out: counted.bytes.sent,
-            connect_retries: counted.retries,
-            connect_durations: durations(&CONNECT_DURATION_BOUNDS, &counted.connect_duration),
-            connection_durations: durations(
-                &CONNECTION_DURATION_BOUNDS,
-                &counted.connection_duration,
-            ),
-            first_bytes: durations(&FIRST_BYTE_BOUNDS, &counted.first_byte),
-        };
-        for backend in &mut service.backends {
-            let counted = counters
-                .backends
-                .get(&backend_id(&service.name, &backend.name));
-            backend.connections_total = counted.map(|counted| counted.connections);
-            let counted = counted.unwrap_or(&no_backend);
-            backend.connections_active = counted.active;
-            backend.traffic = backend_traffic(counted);
-        }
+/// The addresses that the lookup of a backend's name has found.
+fn endpoints(backend: &Backend) -> Vec<status::Endpoint> {
+    if !backend.has_name() {
+        return Vec::new();
     }
-}
-
-pub(super) fn backend_traffic(counted: &BackendCounters) -> BackendTraffic {
-    let ends = Ending::VARIANTS
-        .iter()
-        .map(|ending| <&str>::from(ending).to_owned());
-    BackendTraffic {
-        connect_failures: ConnectFailure::VARIANTS
+    let targets = backend.targets();
+    let endpoints = backend.endpoints().iter().filter_map(|endpoint| {
+        let address = endpoint.address()?;
+        let part = targets
             .iter()
-            .map(Into::into)
-            .zip(counted.connect_failures)
-            .collect(),
-        bytes_in: counted.bytes.received,
-        bytes_out: counted.bytes.sent,
-        ends: ends.zip(counted.endings).collect(),
-        replies: counted.replies,
-        reply_microseconds: counted.reply_time.as_micros() as u64,
-    }
+            .find(|(target, _)| *target == address)
+            .map_or(0.0, |(_, part)| *part);
+        let failure = endpoint.failure();
+        Some(status::Endpoint {
+            address: address.to_string(),
+            health: endpoint.verdict(),
+            reason: failure.map(ToString::to_string),
+            percent: (part * 100.0).round() as u8,
+        })
+    });
+    endpoints.collect()
 }
 
-fn durations(bounds: &'static [Duration], histogram: &Histogram) -> Durations {
-    let mut buckets = histogram.buckets.clone();
-    buckets.resize(bounds.len() + 1, 0);
-    Durations {
-        bounds,
-        buckets,
-        sum: histogram.sum,
-    }
+/// The reply of a backend that is down only because it has another role than its check asks for.
+pub(super) fn other_role<'a>(
+    configured: &config::Backend,
+    backend: &'a Backend,
+) -> Option<&'a CheckFailure> {
+    backend
+        .failure()
+        .filter(|failure| configured.check.tests_role && failure.is_reply())
 }
 
 /// The document of `/api/v1/administration`: every operator override that has not expired.
@@ -687,11 +622,6 @@ fn shown_override(entry: &OverrideEntry) -> status::Override {
         until: entry.expires,
         by: entry.by.clone(),
     }
-}
-
-/// A link-layer address in the usual notation.
-pub(crate) fn mac_text(Mac(mac): Mac) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// A member's name, or its id in hexadecimal digits if the member is unknown.

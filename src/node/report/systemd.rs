@@ -14,7 +14,7 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 use chinthe_core::Time;
-use chinthe_report::status::{Status, text};
+use chinthe_report::status::{ProblemKind, Summary, text};
 
 /// How soon the status line follows a change.
 const TICK: Duration = Duration::from_millis(200);
@@ -30,7 +30,7 @@ pub(crate) struct Systemd {
 }
 
 impl Systemd {
-    pub(crate) fn start(summaries: watch::Receiver<Status>) -> io::Result<Self> {
+    pub(crate) fn start(summaries: watch::Receiver<Summary>) -> io::Result<Self> {
         let mut ticks = None;
         if env::var_os("NOTIFY_SOCKET").is_some() {
             let (sender, receiver) = sync_channel(1);
@@ -59,7 +59,7 @@ impl Systemd {
     }
 }
 
-fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Status>) {
+fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
     // `sd_notify::watchdog_enabled` answers only in the main process, which is the launcher.
     let watchdog = env::var("WATCHDOG_USEC")
         .ok()
@@ -81,7 +81,7 @@ fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Status>) {
                     NotifyState::Watchdog,
                 ],
             )
-        } else if status.node.is_empty() || status.is_starting() {
+        } else if status.node.is_empty() || status.problem(ProblemKind::NodeStarting).is_some() {
             ("starting".into(), &[NotifyState::Watchdog])
         } else {
             (

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::incidents::RECENT;
-use super::snapshot::backend_traffic;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Time};
 use chinthe_proxy::Counters;
@@ -76,7 +75,7 @@ impl FailingBackends {
             .iter()
             .filter(|(_, counted)| counted.endings.iter().any(|count| *count > 0))
         {
-            let failed = backend_traffic(counted).failed();
+            let failed = counted.failed();
             let ended = counted.endings.iter().sum::<u64>();
             let (failed_before, ended_before) = before.counted.get(id).copied().unwrap_or_default();
             self.counted.insert(*id, (failed, ended));

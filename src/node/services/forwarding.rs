@@ -9,11 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use crate::services::pools::pools;
 use crate::setup::vip_addresses;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{Config, Forward, Service};
+use chinthe_config::{Config, Failure, Forward, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
@@ -111,7 +110,7 @@ impl Forwarding {
         if services.is_empty() {
             return;
         }
-        let pools = pools(core, config);
+        let pools = core.pools();
         let nowhere = Pool::default();
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
@@ -148,7 +147,7 @@ impl Forwarding {
                     all_backends.insert(address);
                 }
             }
-            let mut backends = pool.turns();
+            let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontends(service, config) {
                 let owners = pool
@@ -425,24 +424,24 @@ impl Forwarding {
         })
     }
 
-    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
+    pub(crate) fn problems(&self, core: &Core) -> Vec<Problem> {
         if !self.is_needed() {
             return Vec::new();
         }
-        let missing = self
-            .state
-            .missing
-            .iter()
-            .map(|Missing { reason, hint }| Problem::ForwardingMissing { reason, hint });
+        let missing =
+            self.state
+                .missing
+                .iter()
+                .map(|Missing { reason, hint }| Problem::ForwardingMissing {
+                    failure: Failure::new(reason, hint),
+                });
         let overridden = self
             .state
             .overridden
             .map(|address| Problem::ForwardingOverridden { address });
         let on_nodes = self.on_nodes.iter().filter_map(|&(id, address)| {
-            let (service, backend) = core.backend(id)?;
             Some(Problem::BackendOnNode {
-                service: service.name(),
-                backend: backend.name(),
+                backend: core.backend(id)?.into(),
                 address,
             })
         });
@@ -456,11 +455,9 @@ impl Forwarding {
             .own_counts()
             .filter(|count| used[&ports(count)] >= CROWDED)
             .filter_map(|count| {
-                let (service, backend) =
-                    core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+                let (_, backend) = self.owners.get(&(count.frontend, count.backend))?;
                 Some(Problem::FewSourcePorts {
-                    service: service.name(),
-                    backend: backend.name(),
+                    backend: core.backend(*backend)?.into(),
                     vip: count.frontend.ip(),
                 })
             });
@@ -554,7 +551,7 @@ mod tests {
                 Input::HealthChecked {
                     backend,
                     address,
-                    success: true,
+                    failure: None,
                 },
                 Time::ZERO,
             );
@@ -599,7 +596,7 @@ mod tests {
             Input::HealthChecked {
                 backend: id,
                 address: Some(backend),
-                success: true,
+                failure: None,
             },
             Time::ZERO,
         );
@@ -631,12 +628,7 @@ mod tests {
             });
             let problems = forwarding.problems(&core);
             let is_named = matches!(
-                problems[..],
-                [Problem::FewSourcePorts {
-                    service: "dns",
-                    backend: "a",
-                    ..
-                }]
+                &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
             );
             assert_eq!(is_named, expected, "{open}");
             assert_eq!(

@@ -5,28 +5,27 @@ pub(crate) mod connection_log;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
 pub(crate) mod paths;
-pub(crate) mod pools;
+#[cfg(test)]
+mod pool_tests;
 mod worker_watch;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::forwarding::Forwarding;
 use self::listeners::ProxyListeners;
 use self::paths::Paths;
-use self::pools::pools;
 use self::worker_watch::WorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, Opened};
 use crate::upgrade::OldDaemons;
-use chinthe_config::{Failure, Forward, Transport};
-use chinthe_core::{BackendId, Core, Input, Time, VipId};
-use chinthe_health::AgentReport;
+use chinthe_config::{Forward, Transport};
+use chinthe_core::{Core, Input, Time, VipId};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_proxy::{ConnectionCount, Plan, Pools, Proxy};
+use chinthe_proxy::{ConnectionCount, Plan, Proxy};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
@@ -55,8 +54,6 @@ pub(crate) struct Services {
     /// The core has changes that the pools don't have yet.
     pub(crate) has_outdated_pools: bool,
     may_update_pools_at: Time,
-    /// The limits of connections that agents have named. 0 for no limit.
-    agent_limits: BTreeMap<(BackendId, SocketAddr), usize>,
 }
 
 impl Services {
@@ -72,7 +69,6 @@ impl Services {
             overlap_until: None,
             has_outdated_pools: false,
             may_update_pools_at: Time::ZERO,
-            agent_limits: BTreeMap::new(),
         }
     }
 
@@ -80,7 +76,6 @@ impl Services {
     pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
-        self.agent_limits.retain(|(id, _), _| has_agent(node, *id));
         self.replan(opened, core, node);
         self.update_pools(core, node);
     }
@@ -104,45 +99,12 @@ impl Services {
             self.old_daemons.close_udp_listeners();
         }
         self.proxy
-            .replan(Plan::new(services), self.pools(core, node), listeners);
-    }
-
-    /// The pools, with the agents' limits instead of the configured ones.
-    pub(crate) fn pools(&self, core: &Core, node: &Node) -> Pools {
-        let mut pools = pools(core, &node.config);
-        for target in pools
-            .values_mut()
-            .flat_map(|pool| pool.targets.iter_mut().chain(&mut pool.fallback))
-        {
-            if let Some(&limit) = self.agent_limits.get(&(target.backend, target.address)) {
-                target.max_connections = (limit > 0).then_some(limit);
-            }
-        }
-        pools
-    }
-
-    pub(crate) fn set_agent_limit(&mut self, report: &AgentReport, core: &Core, node: &Node) {
-        let key = (report.backend, report.address);
-        // A report can be older than the reload that has removed its agent.
-        let limit = report
-            .max_connections
-            .filter(|_| has_agent(node, report.backend));
-        if self.agent_limits.get(&key).copied() != limit {
-            // Also forgets the addresses that names no longer have.
-            self.agent_limits.retain(|&(id, address), _| {
-                (id, address) != key
-                    && core
-                        .backend(id)
-                        .is_some_and(|(_, backend)| backend.has_endpoint(Some(address)))
-            });
-            self.agent_limits.extend(limit.map(|limit| (key, limit)));
-            self.has_outdated_pools = true;
-        }
+            .replan(Plan::new(services), core.pools(), listeners);
     }
 
     pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {
         let started_at = clock::now();
-        let pools = self.pools(core, node);
+        let pools = core.pools();
         self.old_daemons.set_pools(&pools);
         self.proxy.set_pools(pools);
         self.forwarding
@@ -191,31 +153,27 @@ impl Services {
 
     /// The services for which the core has to learn whether this node accepts their clients.
     pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
-        let changes =
-            node.config
-                .services
-                .iter()
-                .zip(core.services())
-                .filter_map(|(configured, service)| {
-                    let listening = match configured.forward {
-                        // Clients that the kernel assigns to a hung worker get no service, so the
-                        // VIPs move to another node.
-                        Forward::Proxy => {
-                            self.workers.are_running()
-                                && self
-                                    .listeners
-                                    .failures
-                                    .keys()
-                                    .all(|missing| missing.service != service.id())
-                        }
-                        // A forwarder that has just been started reports soon.
-                        Forward::Kernel => self.forwarding.is_working()?,
-                    };
-                    (listening != service.is_listening()).then_some(Input::Listening {
-                        service: service.id(),
-                        listening,
-                    })
-                });
+        let changes = node.config.services.iter().filter_map(|configured| {
+            let service = core.service(configured.id)?;
+            let listening = match configured.forward {
+                // Clients that the kernel assigns to a hung worker get no service, so the
+                // VIPs move to another node.
+                Forward::Proxy => {
+                    self.workers.are_running()
+                        && self
+                            .listeners
+                            .failures
+                            .keys()
+                            .all(|missing| missing.service != service.id())
+                }
+                // A forwarder that has just been started reports soon.
+                Forward::Kernel => self.forwarding.is_working()?,
+            };
+            (listening != service.is_listening()).then_some(Input::Listening {
+                service: service.id(),
+                listening,
+            })
+        });
         changes.collect()
     }
 
@@ -259,30 +217,19 @@ impl Services {
         self.old_daemons.abandon_connections(addresses);
     }
 
-    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> impl Iterator<Item = Problem<'a>> {
+    pub(crate) fn problems(&self, core: &Core) -> impl Iterator<Item = Problem> {
         let missing = self
             .listeners
             .failures
             .iter()
             .filter_map(|(listener, failure)| {
-                let Failure { message, hint } = failure;
                 Some(Problem::ListenerMissing {
-                    service: core.service(listener.service)?.name(),
-                    reason: message,
-                    hint: hint.as_deref().unwrap_or_default(),
+                    service: core.service(listener.service)?.name().into(),
+                    failure: failure.clone(),
                 })
             });
         missing
             .chain(self.forwarding.problems(core))
             .chain(self.paths.problems(core))
     }
-}
-
-fn has_agent(node: &Node, id: BackendId) -> bool {
-    let mut backends = node
-        .config
-        .services
-        .iter()
-        .flat_map(|service| &service.backends);
-    backends.any(|backend| backend.id == id && backend.check.agent.is_some())
 }

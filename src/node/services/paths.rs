@@ -9,13 +9,11 @@ use std::time::Duration;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Source, Way};
-use chinthe_core::{
-    Core, Holder, Input, Member, PathFailure, PortId, Reason, ServiceId, Time, VipId,
-};
-use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome, PathSource};
+use chinthe_core::{Core, Holder, Input, PathFailure, PortId, Reason, ServiceId, Time, VipId};
+use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_proxy::Proxy;
-use chinthe_report::status::{PathFault, Problem};
+use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem};
 use chinthe_wire::{path_check, spread_check};
 
 /// How often the kernel's conntrack table is read, and its routes are tried.
@@ -104,7 +102,7 @@ impl Paths {
         is_due
     }
 
-    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
+    pub(crate) fn problems(&self, core: &Core) -> Vec<Problem> {
         let failures = core
             .paths()
             .outcomes()
@@ -115,33 +113,41 @@ impl Paths {
             .filter(|(_, outcome)| *outcome == Outcome::Blocked);
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
         let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
-            chains,
-            ports: &self.ports,
+            // IPv4 and IPv6 have chains with the same names.
+            chains: BTreeSet::from_iter(chains).into_iter().cloned().collect(),
+            ports: self.ports.iter().cloned().collect(),
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(blocked.filter_map(|(path, _)| {
             Some(Problem::PathCheckBlocked {
-                service: core.service(path.service)?.name(),
+                service: core.service(path.service)?.name().into(),
                 address: path.address,
             })
         }));
         problems.extend(core.vips().iter().filter_map(|vip| {
             Some(match vip.path_failure()? {
                 PathFailure::Unresolved => Problem::PathFails {
-                    fault: PathFault::Unresolved { vip: vip.name() },
+                    fault: PathFault::Unresolved {
+                        vip: vip.name().into(),
+                    },
                 },
-                PathFailure::Avoided => Problem::PathAvoided { vip: vip.name() },
+                PathFailure::Avoided => Problem::PathAvoided {
+                    vip: vip.name().into(),
+                },
             })
         }));
         for vip in core.vips() {
             let faults = [
-                vip.misses_spread_packets()
-                    .then(|| PathFault::Spreading { vip: vip.name() }),
+                vip.misses_spread_packets().then(|| PathFault::Spreading {
+                    vip: vip.name().into(),
+                }),
                 match vip.shortfall() {
-                    Some(Reason::NoDefaultRoute) => {
-                        Some(PathFault::DefaultRoute { vip: vip.name() })
-                    }
-                    Some(Reason::GatewaySilent) => Some(PathFault::Gateway { vip: vip.name() }),
+                    Some(Reason::NoDefaultRoute) => Some(PathFault::DefaultRoute {
+                        vip: vip.name().into(),
+                    }),
+                    Some(Reason::GatewaySilent) => Some(PathFault::Gateway {
+                        vip: vip.name().into(),
+                    }),
                     // The node that checks reports a closed port, and backends have their own
                     // problems.
                     Some(_) | None => None,
@@ -207,13 +213,7 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
         PathOutcome::Lossy => Outcome::Lossy,
         PathOutcome::NoBackend => Outcome::NoBackend,
         PathOutcome::Impossible => Outcome::Impossible,
-        PathOutcome::Fails(HealthCheckFailure::Refused) => {
-            Outcome::Fails("the connection is refused")
-        }
-        PathOutcome::Fails(HealthCheckFailure::Unreachable) => {
-            Outcome::Fails("there is no way to it")
-        }
-        PathOutcome::Fails(_) => Outcome::Fails("there is no answer"),
+        PathOutcome::Fails(failure) => Outcome::Fails(failure.kind()),
     }
 }
 
@@ -234,58 +234,46 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
     results
 }
 
-fn fault<'a>(path: &Path, outcome: Outcome, core: &'a Core) -> Option<PathFault<'a>> {
-    let reason = match outcome {
+fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
+    let error = match outcome {
         Outcome::Works | Outcome::Blocked | Outcome::Impossible => return None,
-        Outcome::Lossy => "a part of the attempts fails, perhaps those to one of its backends",
-        Outcome::NoBackend => "its backends accept no connections",
-        Outcome::Fails(reason) => reason,
+        Outcome::Lossy => PathError::Lossy,
+        Outcome::NoBackend => PathError::NoBackend,
+        Outcome::Fails(kind) => kind.into(),
     };
-    let service = core.service(path.service)?.name();
-    let address = path.address;
-    let name = |member| core.members().get(member).map(Member::name);
-    Some(match path.way {
+    let member_name = |id| Some(core.members().get(id)?.name().to_owned());
+    let vip_name = |id| Some(core.vip(id)?.name().to_owned());
+    let path = match checked.way {
         Way::Ring {
             vip,
             member,
             is_routed: true,
-        } => PathFault::Tunnel {
-            service,
-            address,
-            vip: core.vip(vip)?.name(),
-            member: name(member)?,
-            reason,
+        } => CheckedPath::Tunnel {
+            vip: vip_name(vip)?,
+            member: member_name(member)?,
         },
         Way::Vip {
             vip,
             holder: Holder { member, .. },
             ..
         }
-        | Way::Ring { vip, member, .. } => PathFault::Vip {
-            service,
-            address,
-            vip: core.vip(vip)?.name(),
-            member: name(member)?,
-            reason,
+        | Way::Ring { vip, member, .. } => CheckedPath::Vip {
+            vip: vip_name(vip)?,
+            member: member_name(member)?,
         },
-        Way::Router { vip } => PathFault::Router {
-            service,
-            address,
-            vip: core.vip(vip)?.name(),
-            reason,
+        Way::Router { vip } => CheckedPath::Router {
+            vip: vip_name(vip)?,
         },
-        Way::Node { member, .. } => PathFault::Node {
-            service,
-            address,
-            member: name(member)?,
-            reason,
+        Way::Node { member, .. } => CheckedPath::Node {
+            member: member_name(member)?,
         },
-        Way::Backend { source, .. } => PathFault::Backend {
-            service,
-            address,
-            source,
-            reason,
-        },
+        Way::Backend { source, .. } => CheckedPath::Backend { source },
+    };
+    Some(PathFault::Check {
+        service: core.service(checked.service)?.name().into(),
+        address: checked.address,
+        path,
+        error,
     })
 }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use chinthe_config::identity::configured_address;
-use chinthe_config::{self as config, Config, Endpoint, Forward, Identity};
-use chinthe_core::{self as core, BackendId, PathCheckSettings, Settings, Voters};
+use chinthe_config::{self as config, Config, Endpoint, Forward, Identity, Transport};
+use chinthe_core::{self as core, PathCheckSettings, Settings, Voters};
 use chinthe_peers as peers;
 use chinthe_wire::member_id;
 
@@ -53,7 +53,10 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             .map(config::Backend::settings)
             .collect(),
         drain_timeout: service.drain_timeout,
-        writers: writers(service),
+        balance: service.balance,
+        is_udp: service.transport == Transport::Udp,
+        closes_when_backend_down: service.close_when_backend_down,
+        closes_when_backend_returns: service.close_when_backend_returns,
         path_check: path_check_settings(service),
     });
     let checks = config.checks.iter().map(|check| core::CheckSettings {
@@ -95,33 +98,10 @@ pub(super) fn voters(config: &Config) -> Option<Voters> {
     config.cluster.needs_majority.then(|| ids.collect())
 }
 
-/// For a service with one writer: all backends that are no backups, and then each backup on its
-/// own, in the file's order.
-fn writers(service: &config::Service) -> Vec<Vec<BackendId>> {
-    if !(service.close_when_backend_down && service.close_when_backend_returns) {
-        return Vec::new();
-    }
-    let ids = |backup| {
-        service
-            .backends
-            .iter()
-            .filter(move |backend| backend.backup == backup)
-            .map(|backend| backend.id)
-    };
-    std::iter::once(ids(false).collect())
-        .chain(ids(true).map(|id| vec![id]))
-        .collect()
-}
-
 pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheckSettings> {
     service.path_check.then(|| PathCheckSettings {
         listen: service.listen.clone(),
         listeners: service.listeners.clone(),
         is_forwarded: service.forward == Forward::Kernel,
-        weights: service
-            .backends
-            .iter()
-            .map(|backend| backend.weight)
-            .collect(),
     })
 }

@@ -18,7 +18,8 @@ use crate::background::{self, Background, Tasks};
 use crate::cluster::adoption::Adoption;
 use crate::driver::health::Health;
 use crate::driver::network::Network;
-use crate::driver::{Driver, End, Inheritance};
+use crate::driver::upgrade::Inheritance;
+use crate::driver::{Driver, End};
 use crate::report::Reporter;
 use crate::report::event_history::EventHistory;
 use crate::report::observer::Observer;
@@ -31,7 +32,7 @@ use crate::setup::kernel::log_missing_features;
 use crate::setup::listeners::count_workers;
 use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
 use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use chinthe_config::{self as config, Config, Failure};
 use chinthe_core::round::Round;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
@@ -75,7 +76,7 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
         // The old daemon reports it to the operator.
         (Err(error), Some(link)) => link
             .send(&Message::Failed {
-                report: ErrorReport::from(error).to_string(),
+                report: error.into(),
             })
             .map_err(|error| upgrade::failure(&error).into()),
         (outcome, _) => outcome,

@@ -160,7 +160,7 @@ impl NewDaemon {
                     next_offer: FIRST_OFFER,
                     is_late: false,
                 }),
-                (Message::Failed { report }, _) => Err(ErrorReport::from_lines(&report)),
+                (Message::Failed { report }, _) => Err(report),
                 _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
             }
         })

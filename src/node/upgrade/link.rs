@@ -40,7 +40,7 @@ pub(crate) enum Message {
     },
     /// Lines for the operator: `error: …` and `hint: …`.
     Failed {
-        report: String,
+        report: chinthe_config::ErrorReport,
     },
     /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by
     /// shutting it down.

@@ -416,7 +416,7 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
         let counted = service.backend_counters(0);
         let ending = Ending::VARIANTS
             .iter()
-            .zip(counted.endings)
+            .zip(counted.endings.iter().copied())
             .find(|(_, count)| *count == 1);
         assert_eq!(
             (ending, counted.replies),

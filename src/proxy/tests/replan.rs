@@ -6,13 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use strum::VariantArray;
-
 use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end,
     wait_until,
 };
-use crate::{Listeners, Plan, Pool, Pools, Rejection, ServicePlan, SourceLimits, Target, listen};
+use crate::{Listeners, Plan, Pool, Pools, ServicePlan, SourceLimits, Target, listen};
 use chinthe_config::Timeouts;
 use chinthe_core::{BackendId, ServiceId};
 
@@ -207,7 +205,7 @@ fn a_hundred_plans_lose_no_client() {
     assert_eq!(service.service_counters().connections, served);
     assert_eq!(
         service.service_counters().rejected,
-        [0; Rejection::VARIANTS.len()]
+        crate::Counts::default()
     );
     assert_eq!(service.counters().backends.len(), 2);
 }

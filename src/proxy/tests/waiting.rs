@@ -4,8 +4,6 @@ use std::io::Write;
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
-use strum::VariantArray;
-
 use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets,
     wait_until,
@@ -63,7 +61,7 @@ fn a_client_that_arrives_before_the_first_health_check_is_served_after_it() {
             service.service_counters().waiting,
             service.service_counters().rejected
         ),
-        (0, [0; Rejection::VARIANTS.len()])
+        (0, crate::Counts::default())
     );
 }
 

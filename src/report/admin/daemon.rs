@@ -9,7 +9,7 @@ use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
-use crate::status::{ConnectionList, Status};
+use crate::status::{ConnectionList, Status, Summary};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
@@ -24,11 +24,11 @@ pub trait Daemon {
     }
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
-    /// The status without traffic, and without the backends and candidates that no problem
-    /// concerns. It takes less time.
-    fn summary(&self) -> Status {
-        self.status()
+    /// What the health endpoints need. A real daemon builds it in less time than the status.
+    fn summary(&self) -> Summary {
+        self.status().into()
     }
+
     /// The body of `/metrics`. `requests` are the server's own counts.
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
     /// The open TCP connections of the proxy: those of one service, or all. The result is dropped

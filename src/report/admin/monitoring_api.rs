@@ -12,14 +12,24 @@ use serde_json::json;
 
 use super::context::Context;
 use super::http::{Reply, TEXT, json, parameter, problem, reply};
-use crate::status::VipState;
+use crate::status::{ProblemKind, Summary, VipState};
 use crate::telemetry::MetricsFormat;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// If the control loop hangs, a sentence that says for how long.
+fn control_loop_hang(summary: &Summary) -> Option<String> {
+    Some(
+        summary
+            .problem(ProblemKind::ControlLoopHangs)?
+            .message
+            .clone(),
+    )
+}
+
 pub(super) fn livez(context: &Context) -> Reply {
-    match context.daemon.summary().control_loop_hang() {
+    match control_loop_hang(&context.daemon.summary()) {
         None => reply(StatusCode::OK, TEXT, "ok\n"),
         Some(hang) => problem(StatusCode::SERVICE_UNAVAILABLE, &hang),
     }
@@ -28,7 +38,7 @@ pub(super) fn livez(context: &Context) -> Reply {
 /// With `verbose`, one line for each condition, in the format of Kubernetes' components.
 pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     let status = context.daemon.summary();
-    let hang = status.control_loop_hang();
+    let hang = control_loop_hang(&status);
     let mut conditions = vec![("control loop".to_owned(), hang.is_none())];
     conditions.extend(status.conditions);
     let unmet: Vec<&str> = conditions
@@ -70,14 +80,13 @@ pub(super) fn active(query: &str, context: &Context) -> Reply {
         );
     };
     let status = context.daemon.summary();
-    if let Some(hang) = status.control_loop_hang() {
+    if let Some(hang) = control_loop_hang(&status) {
         return problem(StatusCode::SERVICE_UNAVAILABLE, &hang);
     }
     match status
         .vips
         .iter()
-        .find(|vip| vip.name == name)
-        .map(|vip| vip.state)
+        .find_map(|(vip, state)| (*vip == name).then_some(*state))
     {
         Some(VipState::Active) => reply(StatusCode::OK, TEXT, "active\n"),
         Some(state @ (VipState::Initialize | VipState::Backup)) => problem(

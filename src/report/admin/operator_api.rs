@@ -107,7 +107,7 @@ pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
     let service = parameter(query, "service");
     if let Some(name) = &service
         && daemon
-            .summary()
+            .status()
             .services
             .iter()
             .all(|known| known.name != *name)

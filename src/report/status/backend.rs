@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{AdminState, BackendTraffic, Verdict};
+use super::{AdminState, Verdict, is_default};
+use chinthe_proxy::BackendCounters;
 
 /// One backend of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,20 +51,14 @@ pub struct Backend {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Connections from the other nodes to it that are open. This number is about two seconds old.
-    #[serde(default, skip_serializing_if = "super::is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
     /// Whether the backend gets new connections.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
-    /// Whether the backend has failed its last health check. It may still be up.
-    #[serde(skip)]
-    pub has_failed_check: bool,
-    /// Whether the backend has lately had as many connections as it may have.
-    #[serde(skip)]
-    pub was_full: bool,
-    /// The backend's traffic through this node.
-    #[serde(default, skip_serializing_if = "BackendTraffic::is_empty")]
-    pub traffic: BackendTraffic,
+    /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub traffic: Option<BackendCounters>,
 }
 
 /// An address that the lookup of a backend's name has found.
@@ -81,6 +76,10 @@ pub struct Endpoint {
 }
 
 impl Backend {
+    /// The backend's traffic through this node. All zero if the node has not reported any.
+    pub fn traffic(&self) -> BackendCounters {
+        self.traffic.clone().unwrap_or_default()
+    }
     /// Connections from all nodes to it that are open.
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active

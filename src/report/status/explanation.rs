@@ -95,7 +95,6 @@ mod tests {
                 place,
                 reason: reason.to_owned(),
                 takes_over: false,
-                is_address_answered: false,
             })
         };
         let vip = &mut status.vips[0];

@@ -1,41 +1,38 @@
 //! The status of a node: what it knows of itself and of its cluster at one moment.
 //!
 //! ```text
-//!   driver ──> Status ──┬─> /api/v1/status (JSON) ──> `chinthe status` (text)
-//!   counters ───────────┤
-//!                       ├─> the page, /readyz, /active
-//!                       └─> /metrics
+//!   snapshot ──┬─> Status ──┬─> /api/v1/status (JSON) ──> `chinthe status` (text)
+//!              │            ├─> the page
+//!              │            └─> /metrics
+//!              └─> Summary ───> /livez, /readyz, /active, the status line of systemd
 //! ```
 //!
-//! The admin server builds a [`Status`] for each request, from a copy of the driver's state and
-//! from the counters. Fields marked `#[serde(skip)]` are for the metrics and the health endpoints
-//! only. Readers of the JSON ignore fields that they do not know, so that nodes of different
-//! versions work together.
+//! The node builds a [`Status`] for each request, from a snapshot of the driver's state and from the
+//! proxy's counters. The JSON has all of it. Readers ignore fields that they do not know, so that
+//! nodes of different versions work together.
 
 mod backend;
 mod connections;
-mod counters;
+
 pub mod explanation;
+mod problem_text;
 mod problems;
 pub mod text;
 mod verdict;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use chinthe_core::Time;
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
+use chinthe_proxy::ServiceCounters;
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::connections::{Connection, ConnectionList};
-pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
-pub use self::problems::{
-    InterfaceFault, PathFault, Problem, ProblemKind, ProblemText, describe_silent_network, list,
-};
+pub use self::problem_text::{ProblemText, describe_silent_network, list};
+pub use self::problems::*;
 pub use self::verdict::Serving;
 
 /// A node's view of the cluster.
@@ -72,30 +69,50 @@ pub struct Status {
     /// What the kernel forwards; absent without a service with `forward = "kernel"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Forwarding>,
-    /// When the driver copied that state.
-    #[serde(skip)]
-    pub taken_at: Time,
     /// What this node needs to be ready, each with whether it is met.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub conditions: Vec<(String, bool)>,
     /// How many members the configuration names.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub expected_members: usize,
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
     /// The members that an operator has removed from the configuration after their end.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub removed_members: Vec<String>,
     /// The nodes that should run, by name, each with whether it is alive.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub nodes_up: BTreeMap<String, bool>,
     /// The proxy as a whole.
-    #[serde(skip)]
-    pub proxy: ProxyTraffic,
-    /// What the daemon counts of itself.
-    #[serde(skip)]
-    pub daemon: DaemonCounters,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub proxy: Proxy,
+}
+
+/// The proxy as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Proxy {
+    /// Threads that relay connections.
+    pub workers: u64,
+    /// Clients' connections that may be open at once, over all services.
+    pub connections_limit: u64,
+    /// How often a worker stopped accepting for a while.
+    pub accept_pauses: u64,
+}
+
+/// What the health endpoints and systemd show of a node. Unlike a [`Status`], it takes no time for
+/// each backend.
+#[derive(Debug, Clone, Default)]
+#[allow(missing_docs, reason = "`Status` describes the fields")]
+pub struct Summary {
+    pub cluster: String,
+    pub node: String,
+    pub is_witness: bool,
+    pub admin: AdminState,
+    pub conditions: Vec<(String, bool)>,
+    /// The name of each VIP, and its state on this node.
+    pub vips: Vec<(String, VipState)>,
+    pub problems: Vec<ProblemText>,
 }
 
 /// An operator's change of a backend, a node or a VIP.
@@ -127,7 +144,7 @@ pub struct Forwarding {
 }
 
 /// How many nodes must agree before one holds a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Majority {
     /// The voters: the nodes of `[cluster.nodes]`.
     pub expected_nodes: u16,
@@ -164,12 +181,12 @@ pub struct Member {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_ids: Vec<u32>,
     /// When this node last received a message from it; `None` for this node itself.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub last_seen: Option<Timestamp>,
 }
 
 /// A node that is no member, as far as this node knows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     /// The node's name in the configuration, or its address.
     pub name: String,
@@ -241,15 +258,15 @@ pub struct Vip {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub path_checks: BTreeMap<String, Verdict>,
     /// The results of this node's path checks, by the name of the service.
-    #[serde(skip)]
-    pub own_path_checks: Vec<(String, bool)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_path_checks: BTreeMap<String, bool>,
     /// All members that are configured for it, by descending priority.
     pub candidates: Vec<Candidate>,
     /// Whether the kernel has all of its addresses on this node.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub address_present: bool,
     /// What the VIP tracks, with the effect on this node's priority.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub tracks: Vec<Track>,
 }
 
@@ -338,9 +355,6 @@ pub struct Explanation {
     /// The holder is about to hand the VIP to the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_over: bool,
-    /// The node waits, because another machine answers for the address.
-    #[serde(skip)]
-    pub is_address_answered: bool,
 }
 
 /// What a tracked service or check adds to a node's priority.
@@ -353,10 +367,10 @@ pub struct Contribution {
 }
 
 /// A service or check that a VIP tracks.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Track {
     /// `service` or `check`.
-    pub kind: &'static str,
+    pub kind: String,
     /// The name of the service or check.
     pub name: String,
     /// What it adds to this node's priority now; 0 if it only decides whether the node is eligible.
@@ -378,26 +392,26 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Clients' connections that are open on the other nodes. This number is about two seconds old.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
     /// Clients' connections that the other nodes have accepted.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub total_elsewhere: u64,
     /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
     /// Whether this node can serve it: it listens, and a backend is usable.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub up: bool,
     /// Whether the proxy relays its TCP connections. Only then are their replies and endings
     /// counted.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub is_relayed: bool,
     /// How many connections it may have open, if it has a limit of its own.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub connections_limit: Option<u64>,
     /// The service's traffic through this node.
-    #[serde(skip)]
-    pub traffic: ServiceTraffic,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub traffic: ServiceCounters,
 }
 
 impl Service {
@@ -408,21 +422,13 @@ impl Service {
     }
 }
 
-#[expect(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn enabled() -> bool {
     true
 }
-
-/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older
-/// than this.
-const MAX_AGE: Duration = Duration::from_millis(1800);
 
 impl Status {
     /// Whether something is wrong. Exit status, page and alerts depend on it.
@@ -430,34 +436,35 @@ impl Status {
         self.problems.iter().any(|problem| problem.kind.degrades())
     }
 
-    /// Whether the node has started so recently that it may not know the state of the cluster yet.
-    pub fn is_starting(&self) -> bool {
-        self.problem(ProblemKind::NodeStarting).is_some()
-    }
-
-    /// If the control loop of this node hangs, a sentence that says for how long.
-    pub fn control_loop_hang(&self) -> Option<String> {
-        self.problem(ProblemKind::ControlLoopHangs)
-            .map(|problem| problem.message.clone())
-    }
-
-    fn problem(&self, kind: ProblemKind) -> Option<&ProblemText> {
-        self.problems.iter().find(|problem| problem.kind == kind)
-    }
-
-    /// Sets the time since the control loop copied its state. If that is too long, the control loop
-    /// hangs.
-    pub fn set_age(&mut self, age: Duration) {
-        self.age_ms = age.as_millis() as u64;
-        if age > MAX_AGE {
-            self.problems
-                .insert(0, Problem::ControlLoopHangs { age }.describe(&self.node));
-        }
-    }
-
     /// The entry of the node that this status is from.
     pub fn own_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.own)
+    }
+}
+
+impl Summary {
+    /// The first problem of a kind.
+    pub fn problem(&self, kind: ProblemKind) -> Option<&ProblemText> {
+        self.problems.iter().find(|problem| problem.kind == kind)
+    }
+}
+
+impl From<Status> for Summary {
+    fn from(status: Status) -> Self {
+        let own = status.own_member();
+        Self {
+            is_witness: own.is_some_and(|own| own.witness),
+            admin: own.and_then(|own| own.admin).unwrap_or_default(),
+            vips: status
+                .vips
+                .into_iter()
+                .map(|vip| (vip.name, vip.state))
+                .collect(),
+            cluster: status.cluster,
+            node: status.node,
+            conditions: status.conditions,
+            problems: status.problems,
+        }
     }
 }
 
@@ -483,7 +490,7 @@ pub(crate) mod tests {
    "backends":[{"name":"web1","address":"192.168.56.11:80","health":"up","admin":"ready","agreed":"up","views":{"ha1":"up","ha2":"up"},"weight":1,"connections_active":2}]}]}"#;
 
     /// Sets the problems of a status.
-    pub(crate) fn report<'a>(status: &mut Status, problems: impl IntoIterator<Item = Problem<'a>>) {
+    pub(crate) fn report(status: &mut Status, problems: impl IntoIterator<Item = Problem>) {
         status.problems = problems
             .into_iter()
             .map(|problem| problem.describe(&status.node))
@@ -522,18 +529,6 @@ pub(crate) mod tests {
         status.vips[0].holder = None;
         let written = serde_json::to_value(&status).expect("it can be written");
         assert!(written["vips"][0]["holder"].is_null());
-    }
-
-    #[test]
-    fn a_control_loop_hangs_if_its_latest_status_is_too_old() {
-        let mut status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
-        status.set_age(Duration::from_millis(1200));
-        assert_eq!(status.control_loop_hang(), None);
-        status.set_age(Duration::from_millis(2900));
-        assert_eq!(
-            status.control_loop_hang().as_deref(),
-            Some("the control loop of `ha1` has not run for 3 s")
-        );
     }
 
     #[test]

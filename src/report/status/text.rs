@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::{AdminState, Backend, Member, MemberState, Status, Verdict, VipState};
+use super::{AdminState, Backend, Member, MemberState, Status, Summary, Verdict, VipState};
 
 /// The verdict, then problems and notes, then aligned tables that are `width` characters wide at
 /// most. With an `earlier` status and the time since then, the traffic is shown per second.
@@ -64,10 +64,10 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
 }
 
 /// One line with the role of the node and the most urgent problem, for `systemctl status`.
-pub fn role(status: &Status) -> String {
+pub fn role(status: &Summary) -> String {
     /// More VIPs than this are counted instead of named.
     const MAX_NAMES: usize = 3;
-    let own = status.own_member();
+
     let roles = [
         (VipState::Active, "holds"),
         (VipState::Backup, "is backup for"),
@@ -77,8 +77,8 @@ pub fn role(status: &Status) -> String {
         let names: Vec<&str> = status
             .vips
             .iter()
-            .filter(|vip| vip.state == state)
-            .map(|vip| vip.name.as_str())
+            .filter(|(_, own)| *own == state)
+            .map(|(name, _)| name.as_str())
             .collect();
         match names.len() {
             0 => None,
@@ -86,19 +86,17 @@ pub fn role(status: &Status) -> String {
             count => Some(format!("{role} {count} VIPs")),
         }
     });
-    let role = if own.is_some_and(|own| own.witness) {
+    let role = if status.is_witness {
         "is a witness".to_owned()
     } else if status.vips.is_empty() {
         "runs without VIPs".to_owned()
     } else {
         roles.collect::<Vec<_>>().join(" and ")
     };
-    let admin = own
-        .and_then(|own| own.admin)
-        .filter(|admin| *admin != AdminState::Ready);
-    let admin = admin
-        .map(|admin| format!(" ({})", admin.as_str()))
-        .unwrap_or_default();
+    let admin = match status.admin {
+        AdminState::Ready => String::new(),
+        other => format!(" ({})", other.as_str()),
+    };
     let problem = status
         .problems
         .iter()
@@ -272,21 +270,14 @@ fn totals(status: &Status) -> Table {
         "OUT",
         "FIRST BYTE",
     ]);
-    for (
-        name,
-        Backend {
-            connections_total,
-            traffic,
-            ..
-        },
-    ) in used_backends(status)
-    {
+    for (name, backend) in used_backends(status) {
+        let traffic = backend.traffic();
         table.row([
             name,
-            connections_total.unwrap_or(0).to_string(),
+            backend.connections_total.unwrap_or(0).to_string(),
             traffic.failed().to_string(),
-            bytes_text(traffic.bytes_in),
-            bytes_text(traffic.bytes_out),
+            bytes_text(traffic.bytes.received),
+            bytes_text(traffic.bytes.sent),
             reply_time_text(traffic.mean_reply_time()),
         ]);
     }
@@ -310,9 +301,9 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
             count(backend).saturating_sub(earlier.get(&name).map_or(0, |earlier| count(earlier)))
         };
         let rate = |count| increase(count) as f64 / elapsed.as_secs_f64();
-        let replies = increase(|backend| backend.traffic.replies);
+        let replies = increase(|backend| backend.traffic().replies);
         let reply_time =
-            increase(|backend| backend.traffic.reply_microseconds).checked_div(replies);
+            increase(|backend| backend.traffic().reply_microseconds).checked_div(replies);
         table.row([
             name.clone(),
             backend.connections_active.to_string(),
@@ -320,9 +311,9 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
                 "{:.1}",
                 rate(|backend| backend.connections_total.unwrap_or(0))
             ),
-            format!("{:.1}", rate(|backend| backend.traffic.failed())),
-            bytes_text(rate(|backend| backend.traffic.bytes_in) as u64),
-            bytes_text(rate(|backend| backend.traffic.bytes_out) as u64),
+            format!("{:.1}", rate(|backend| backend.traffic().failed())),
+            bytes_text(rate(|backend| backend.traffic().bytes.received) as u64),
+            bytes_text(rate(|backend| backend.traffic().bytes.sent) as u64),
             reply_time_text(reply_time.map(Duration::from_micros)),
         ]);
     }
@@ -468,7 +459,7 @@ mod tests {
     #[test]
     fn the_role_names_the_vips_and_the_most_urgent_problem() {
         let mut status = pair();
-        assert_eq!(role(&status), "ha1 holds vi_1");
+        assert_eq!(role(&status.clone().into()), "ha1 holds vi_1");
         status.vips.extend(vec![
             crate::status::Vip {
                 state: VipState::Backup,
@@ -476,13 +467,21 @@ mod tests {
             };
             4
         ]);
-        assert_eq!(role(&status), "ha1 holds vi_1 and is backup for 4 VIPs");
+        assert_eq!(
+            role(&status.clone().into()),
+            "ha1 holds vi_1 and is backup for 4 VIPs"
+        );
         status.vips.truncate(1);
         status.vips[0].state = VipState::Initialize;
         status.members[0].admin = Some(AdminState::Drain);
-        report(&mut status, [Problem::MemberLost { member: "ha2" }]);
+        report(
+            &mut status,
+            [Problem::MemberLost {
+                member: "ha2".into(),
+            }],
+        );
         assert_eq!(
-            role(&status),
+            role(&status.clone().into()),
             "ha1 can't hold vi_1 (drain); degraded: `ha2` is unreachable"
         );
     }
@@ -524,19 +523,22 @@ myweb                                                     3
     #[test]
     fn problems_follow_the_verdict_with_their_hints_and_notes_after_degradations() {
         let mut status = pair();
-        let backend = &status.services[0].backends[0].clone();
         report(
             &mut status,
             [
                 Problem::HandBackDelayed {
-                    vip: "vi_1",
-                    member: "ha2",
+                    vip: "vi_1".into(),
+                    member: "ha2".into(),
                 },
                 Problem::NodeNotReady { unmet: Vec::new() },
                 Problem::BackendDown {
-                    service: "myweb",
-                    backend,
-                    has_command: false,
+                    backend: crate::status::BackendName {
+                        service: "myweb".into(),
+                        backend: "web1".into(),
+                    },
+                    address: "192.168.56.11:80".into(),
+                    failure: None,
+                    is_reached_elsewhere: true,
                 },
             ],
         );
@@ -574,12 +576,13 @@ myweb                                                     3
             let mut status = pair();
             let backend = &mut status.services[0].backends[0];
             backend.connections_total = Some(10 * times);
-            backend.traffic.ends =
-                [("normal".into(), 7 * times), ("no_reply".into(), 3 * times)].into();
-            backend.traffic.bytes_in = 400 * times;
-            backend.traffic.bytes_out = 3_000_000 * times;
-            backend.traffic.replies = times;
-            backend.traffic.reply_microseconds = 1000 * times * times;
+            let traffic = backend.traffic.get_or_insert_default();
+            traffic.endings[chinthe_proxy::Ending::Normal as usize] = 7 * times;
+            traffic.endings[chinthe_proxy::Ending::NoReply as usize] = 3 * times;
+            traffic.bytes.received = 400 * times;
+            traffic.bytes.sent = 3_000_000 * times;
+            traffic.replies = times;
+            traffic.reply_microseconds = 1000 * times * times;
             status
         };
         let row = |text: String| {
@@ -625,7 +628,7 @@ myweb                                                     3
         report(
             &mut status,
             [Problem::MemberLost {
-                member: "\u{1b}[2Jha2\n",
+                member: "\u{1b}[2Jha2\n".into(),
             }],
         );
         let text = render(&status);

@@ -21,7 +21,13 @@ pub enum Serving {
 impl Status {
     /// Whether clients are served, with a sentence that says so. Names are in backquotes.
     pub fn verdict(&self) -> (Serving, String) {
-        if self.is_starting() || self.control_loop_hang().is_some() {
+        let is_unknown = |problem: &ProblemText| {
+            matches!(
+                problem.kind,
+                ProblemKind::NodeStarting | ProblemKind::ControlLoopHangs
+            )
+        };
+        if self.problems.iter().any(is_unknown) {
             return (
                 Serving::Unknown,
                 format!("`{}` can't tell whether clients are served.", self.node),
@@ -110,8 +116,8 @@ impl Status {
 
 #[cfg(test)]
 mod tests {
-    use crate::status::Problem;
     use crate::status::tests::{pair, report};
+    use crate::status::{BackendName, Excerpt, Problem};
 
     #[test]
     fn the_verdict_says_whether_clients_are_served_and_by_which_node() {
@@ -128,8 +134,10 @@ mod tests {
         report(
             &mut status,
             [Problem::ConnectionsFail {
-                service: "myweb",
-                backend: "web1",
+                backend: BackendName {
+                    service: "myweb".into(),
+                    backend: "web1".into(),
+                },
             }],
         );
         assert_eq!(
@@ -139,7 +147,8 @@ mod tests {
         report(
             &mut status,
             [Problem::ServiceWithoutBackend {
-                service: &pair().services[0],
+                service: "myweb".into(),
+                backends: Excerpt::default(),
             }],
         );
         status.problems[0].nodes = vec!["ha1".into()];

@@ -9,24 +9,10 @@ use strum::VariantArray;
 
 use super::families::Families;
 use chinthe_config::{self as config, HealthCheckKind, Protocol};
-use chinthe_core::Verdict;
+use chinthe_core::{FailureKind, Verdict};
+use chinthe_proxy as proxy;
 
-/// The values of the label `result`.
-const RESULTS: [&str; 13] = [
-    "success",
-    "refused",
-    "timeout",
-    "unreachable",
-    "resolve",
-    "resources",
-    "closed",
-    "tls",
-    "status",
-    "answer",
-    "command",
-    "agent",
-    "other",
-];
+const KINDS: usize = FailureKind::VARIANTS.len();
 
 /// The counters of one backend. The lock is held only to change or to copy the numbers.
 #[derive(Debug)]
@@ -38,10 +24,10 @@ pub struct BackendCounters {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Counts {
-    /// In the order of [`RESULTS`].
-    checks: [u64; RESULTS.len()],
-    /// The results that the backend's check can have.
-    can_occur: [bool; RESULTS.len()],
+    successes: u64,
+    failures: proxy::Counts<FailureKind, KINDS>,
+    /// The kinds of failure that the backend's check can have, by their numbers.
+    can_occur: [bool; KINDS],
     /// By the new verdict.
     pub(super) transitions: [u64; Verdict::VARIANTS.len()],
     pub(super) changed_at: Timestamp,
@@ -53,7 +39,7 @@ pub(super) struct Counts {
 
 impl Counts {
     pub(super) fn failed_checks(&self) -> u64 {
-        self.checks[1..].iter().sum()
+        self.failures.iter().sum()
     }
 
     fn downtime(&self) -> Duration {
@@ -78,7 +64,8 @@ impl BackendCounters {
     }
 
     pub(super) fn configure(&self, backend: &config::Backend) {
-        self.counts().can_occur = RESULTS.map(|result| can_occur(result, backend));
+        self.counts().can_occur =
+            std::array::from_fn(|kind| can_occur(FailureKind::VARIANTS[kind], backend));
     }
 
     pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
@@ -86,14 +73,20 @@ impl BackendCounters {
     }
 
     /// Counts a health check: how long the answer took, or why it failed.
-    pub fn count_check(&self, outcome: Result<Duration, &'static str>) {
-        let result = outcome.err().unwrap_or(RESULTS[0]);
+    pub fn count_check(&self, outcome: Result<Duration, FailureKind>) {
         let mut counts = self.counts();
-        counts.checks[RESULTS
-            .iter()
-            .position(|known| *known == result)
-            .unwrap_or(RESULTS.len() - 1)] += 1;
-        counts.check_duration = outcome.unwrap_or(counts.check_duration);
+        match outcome {
+            Ok(duration) => {
+                counts.successes += 1;
+                counts.check_duration = duration;
+            }
+            Err(kind) => counts.failures[kind as usize] += 1,
+        }
+    }
+
+    /// When this node's verdict last changed, or the daemon started.
+    pub fn changed_at(&self) -> Timestamp {
+        self.counts().changed_at
     }
 
     /// Counts a change of this node's verdict.
@@ -136,17 +129,18 @@ impl BackendCounters {
             counts.downtime().as_secs_f64(),
             "How long the backend has been down for this node, in total.",
         );
-        for ((result, count), can_occur) in
-            RESULTS.into_iter().zip(counts.checks).zip(counts.can_occur)
+        let failures = counts.failures.named().enumerate();
+        let failures = failures.filter(|(kind, (_, count))| counts.can_occur[*kind] || *count > 0);
+        for (result, count) in [("success", counts.successes)]
+            .into_iter()
+            .chain(failures.map(|(_, named)| named))
         {
-            if can_occur || count > 0 {
-                families.add(
-                    "chinthe_backend_checks_total",
-                    &with("result", result),
-                    count,
-                    "Health checks of the backend by this node, by result.",
-                );
-            }
+            families.add(
+                "chinthe_backend_checks_total",
+                &with("result", result),
+                count,
+                "Health checks of the backend by this node, by result.",
+            );
         }
         families.add(
             "chinthe_backend_check_duration_seconds",
@@ -157,24 +151,25 @@ impl BackendCounters {
     }
 }
 
-fn can_occur(result: &str, backend: &config::Backend) -> bool {
+fn can_occur(result: FailureKind, backend: &config::Backend) -> bool {
     use HealthCheckKind::{Connect, Exec, Talk, Udp};
     let kind = &backend.check.kind;
     match result {
-        "refused" | "unreachable" | "other" => matches!(kind, Connect | Talk { .. } | Udp(_)),
-        "timeout" | "resources" => *kind != HealthCheckKind::None,
-        "resolve" => backend.address.known().is_none(),
-        "closed" | "tls" => matches!(kind, Talk { .. }),
-        "status" => matches!(
+        FailureKind::Refused | FailureKind::Unreachable | FailureKind::Other => {
+            matches!(kind, Connect | Talk { .. } | Udp(_))
+        }
+        FailureKind::Timeout | FailureKind::Resources => *kind != HealthCheckKind::None,
+        FailureKind::Resolve => backend.address.known().is_none(),
+        FailureKind::Closed | FailureKind::Tls => matches!(kind, Talk { .. }),
+        FailureKind::Status => matches!(
             kind,
             Talk {
                 protocol: Protocol::Http(_) | Protocol::Steps(_),
                 ..
             }
         ),
-        "answer" => matches!(kind, Talk { .. } | Udp(_)),
-        "command" => matches!(kind, Exec(_)),
-        "agent" => backend.check.agent.is_some(),
-        _ => true,
+        FailureKind::Answer => matches!(kind, Talk { .. } | Udp(_)),
+        FailureKind::Command => matches!(kind, Exec(_)),
+        FailureKind::Agent => backend.check.agent.is_some(),
     }
 }

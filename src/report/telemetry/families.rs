@@ -1,75 +1,106 @@
-//! The metric families of one scrape. Each series is written as text at once: a large configuration
-//! has hundreds of thousands.
+//! The metric families of one scrape, in Prometheus' format 0.0.4 or in `OpenMetrics` 1.0.
+//!
+//! Each series is written as text at once: a large configuration has hundreds of thousands, and the
+//! model of the `prometheus` crate would need several allocations for each.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::iter;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 
-use crate::status::Durations;
+use super::exemplars::Exemplars;
+use chinthe_proxy::Histogram;
+
+/// The format in which metrics are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetricsFormat {
+    /// Prometheus' text format 0.0.4.
+    Text,
+    /// `OpenMetrics` 1.0.0, with exemplars.
+    OpenMetrics,
+}
 
 /// Names and values of a series' labels.
 pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 
 /// The series of one scrape.
 pub(super) struct Families<'a> {
+    format: MetricsFormat,
     /// Selects the families by name.
     is_shown: &'a dyn Fn(&str) -> bool,
-    /// The text of each family in Prometheus' format, by name.
+    exemplars: Exemplars,
+    /// The text of each family, by name.
     texts: BTreeMap<String, String>,
 }
 
-/// One line of a series.
-#[derive(Clone, Copy)]
-enum Part {
-    Gauge,
-    Counter,
-    Bucket(f64),
-    Sum,
-    Count,
-}
-
 impl<'a> Families<'a> {
-    pub(super) fn new(is_shown: &'a dyn Fn(&str) -> bool) -> Self {
+    /// Only `OpenMetrics` shows the `exemplars`.
+    pub(super) fn new(
+        format: MetricsFormat,
+        is_shown: &'a dyn Fn(&str) -> bool,
+        exemplars: &Exemplars,
+    ) -> Self {
+        let exemplars = match format {
+            MetricsFormat::Text => Exemplars::default(),
+            MetricsFormat::OpenMetrics => exemplars.clone(),
+        };
         Self {
+            format,
             is_shown,
+            exemplars,
             texts: BTreeMap::new(),
         }
     }
 
-    /// The text of each family, in the order of their names.
-    pub(super) fn into_texts(self) -> Vec<String> {
-        self.texts.into_values().collect()
+    /// All families, in the order of their names.
+    pub(super) fn into_text(self) -> String {
+        let end = (self.format == MetricsFormat::OpenMetrics).then(|| "# EOF\n".to_owned());
+        self.texts
+            .into_values()
+            .chain(end)
+            .collect::<Vec<_>>()
+            .concat()
     }
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
     pub(super) fn add(&mut self, name: &str, labels: Labels<'_>, value: impl Value, help: &str) {
-        let part = if name.ends_with("_total") {
-            Part::Counter
+        let kind = if name.ends_with("_total") {
+            "counter"
         } else {
-            Part::Gauge
+            "gauge"
         };
-        self.add_line(name, labels, part, value.as_f64(), help);
+        if let Some(text) = self.family(name, kind, help) {
+            write_sample(text, [name, ""], labels, value.as_f64());
+            text.push('\n');
+        }
     }
 
-    /// Adds a series to a histogram.
+    /// Adds a series to a histogram whose buckets have these finite `bounds`.
     pub(super) fn add_durations(
         &mut self,
         name: &str,
         labels: Labels<'_>,
-        durations: &Durations,
+        bounds: &[Duration],
+        histogram: &Histogram,
         help: &str,
     ) {
-        let buckets = durations.bounds.iter().zip(&durations.buckets).scan(
-            0,
-            |count, (bound, observations)| {
-                *count += observations;
-                Some((bound.as_secs_f64(), *count))
-            },
+        let cumulative = |(index, bound): (usize, &Duration)| {
+            (
+                bound.as_secs_f64(),
+                histogram.buckets.iter().take(index + 1).sum(),
+            )
+        };
+        let total = (histogram.sum.as_secs_f64(), histogram.count());
+        self.add_histogram(
+            name,
+            labels,
+            bounds.iter().enumerate().map(cumulative),
+            total,
+            help,
         );
-        let total = (durations.sum.as_secs_f64(), durations.buckets.iter().sum());
-        self.add_histogram(name, labels, buckets, total, help);
     }
 
     /// Adds a series that the `prometheus` crate has counted.
@@ -108,56 +139,62 @@ impl<'a> Families<'a> {
         (sum, count): (f64, u64),
         help: &str,
     ) {
-        for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
-            self.add_line(name, labels, Part::Bucket(bound), count.as_f64(), help);
-        }
-        self.add_line(name, labels, Part::Sum, sum, help);
-        self.add_line(name, labels, Part::Count, count.as_f64(), help);
-    }
-
-    fn add_line(&mut self, name: &str, labels: Labels<'_>, part: Part, value: f64, help: &str) {
-        if !(self.is_shown)(name) {
+        let exemplars = self
+            .exemplars
+            .of(iter::once(name).chain(labels.iter().map(|(_, value)| *value)));
+        let Some(text) = self.family(name, "histogram", help) else {
             return;
-        }
-        let (kind, suffix) = part.kind_and_suffix();
-        let text = match self.texts.get_mut(name) {
-            Some(text) => text,
-            None => self
-                .texts
-                .entry(name.into())
-                .or_insert(format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")),
         };
-        text.extend([name, suffix]);
-        write_labels(text, labels, part);
-        writeln!(text, " {value}").expect("a String accepts all text");
-    }
-}
-
-impl Part {
-    fn kind_and_suffix(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Gauge => ("gauge", ""),
-            Self::Counter => ("counter", ""),
-            Self::Bucket(_) => ("histogram", "_bucket"),
-            Self::Sum => ("histogram", "_sum"),
-            Self::Count => ("histogram", "_count"),
+        let mut below = f64::NEG_INFINITY;
+        for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
+            // `OpenMetrics` demands a decimal point, and a series must have the same labels in both
+            // formats.
+            let le = if bound.is_finite() {
+                format!("{bound:?}")
+            } else {
+                "+Inf".to_owned()
+            };
+            write_sample(
+                text,
+                [name, "_bucket"],
+                &[labels, &[("le", &le)]].concat(),
+                count.as_f64(),
+            );
+            let latest = exemplars
+                .iter()
+                .find(|one| below < one.seconds && one.seconds <= bound);
+            text.extend(latest.map(ToString::to_string));
+            text.push('\n');
+            below = bound;
+        }
+        for (suffix, value) in [("_sum", sum), ("_count", count.as_f64())] {
+            write_sample(text, [name, suffix], labels, value);
+            text.push('\n');
         }
     }
+
+    /// The text of a family so far. `None` if the family isn't shown.
+    fn family(&mut self, name: &str, kind: &str, help: &str) -> Option<&mut String> {
+        if (self.is_shown)(name) && !self.texts.contains_key(name) {
+            let family = match self.format {
+                MetricsFormat::Text => name,
+                // Only the series of a counter have this suffix there.
+                MetricsFormat::OpenMetrics => name.trim_end_matches("_total"),
+            };
+            self.texts.insert(
+                name.into(),
+                format!("# HELP {family} {help}\n# TYPE {family} {kind}\n"),
+            );
+        }
+        self.texts.get_mut(name)
+    }
 }
 
-fn write_labels(text: &mut String, labels: Labels<'_>, part: Part) {
-    let bound = match part {
-        Part::Bucket(f64::INFINITY) => Some("+Inf".to_owned()),
-        Part::Bucket(bound) => Some(bound.to_string()),
-        _ => None,
-    };
-    let mut separator = "{";
-    for (name, value) in labels
-        .iter()
-        .copied()
-        .chain(bound.as_deref().map(|bound| ("le", bound)))
-    {
-        text.extend([std::mem::replace(&mut separator, ","), name, "=\""]);
+/// Writes a line without its end. `name` is that of the family, and a suffix.
+fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f64) {
+    text.extend(name);
+    for (index, (name, value)) in labels.iter().enumerate() {
+        text.extend([if index == 0 { "{" } else { "," }, name, "=\""]);
         if value.contains(['\\', '"', '\n']) {
             text.push_str(
                 &value
@@ -170,9 +207,8 @@ fn write_labels(text: &mut String, labels: Labels<'_>, part: Part) {
         }
         text.push('"');
     }
-    if separator == "," {
-        text.push('}');
-    }
+    let end = if labels.is_empty() { "" } else { "}" };
+    write!(text, "{end} {value}").expect("a String accepts all text");
 }
 
 /// Something that a metric can show.
@@ -202,5 +238,75 @@ impl Value for Timestamp {
     /// Seconds since the epoch, to the millisecond.
     fn as_f64(self) -> f64 {
         self.as_millisecond() as f64 / 1000.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::telemetry::FailoverTrace;
+
+    fn encoded(format: MetricsFormat) -> String {
+        const BOUNDS: &[Duration] = &[Duration::from_millis(100), Duration::from_secs(1)];
+        let mut exemplars = Exemplars::default();
+        for milliseconds in [750, 500] {
+            let trace = FailoverTrace::of("myweb", "vi_1", 4);
+            exemplars.add(
+                &["c_seconds", "z"],
+                Duration::from_millis(milliseconds),
+                trace,
+            );
+        }
+        let mut families = Families::new(format, &|_| true, &exemplars);
+        families.add("a_total", &[("role", "q\"b\\s\nn,le=\"5\"")], 7, "One.");
+        families.add("b", &[], 0, "Two.");
+        let durations = Histogram {
+            buckets: vec![1, 2, 1],
+            sum: Duration::from_millis(61_300),
+        };
+        families.add_durations("c_seconds", &[("y", "z")], BOUNDS, &durations, "Three.");
+        families.into_text()
+    }
+
+    const BODY: &str = "\
+# HELP b Two.
+# TYPE b gauge
+b 0
+# HELP c_seconds Three.
+# TYPE c_seconds histogram
+c_seconds_bucket{y=\"z\",le=\"0.1\"} 1
+c_seconds_bucket{y=\"z\",le=\"1.0\"} 3
+c_seconds_bucket{y=\"z\",le=\"+Inf\"} 4
+c_seconds_sum{y=\"z\"} 61.3
+c_seconds_count{y=\"z\"} 4
+";
+    const COUNTER: &str = "a_total{role=\"q\\\"b\\\\s\\nn,le=\\\"5\\\"\"} 7\n";
+
+    #[test]
+    fn text_has_bounds_with_a_decimal_point_and_no_exemplars() {
+        let head = "# HELP a_total One.\n# TYPE a_total counter\n";
+        assert_eq!(
+            encoded(MetricsFormat::Text),
+            format!("{head}{COUNTER}{BODY}")
+        );
+    }
+
+    #[test]
+    fn open_metrics_has_counters_without_total_the_latest_exemplar_and_an_end() {
+        let text = encoded(MetricsFormat::OpenMetrics);
+        let trace = FailoverTrace::of("myweb", "vi_1", 4);
+        let exemplar = format!(
+            " # {{trace_id=\"{}\",span_id=\"{}\"}} 0.5 ",
+            trace.trace, trace.root
+        );
+        let (start, rest) = text.split_once(&exemplar).expect("there is an exemplar");
+        let (_timestamp, end) = rest.split_once('\n').expect("there are more lines");
+        let head = "# HELP a One.\n# TYPE a counter\n";
+        assert_eq!(
+            format!("{start}\n{end}"),
+            format!("{head}{COUNTER}{BODY}# EOF\n")
+        );
+        assert!(start.ends_with("le=\"1.0\"} 3"), "{text}");
     }
 }

@@ -9,18 +9,20 @@ use prometheus::proto::MetricFamily;
 
 use super::backend_counters::Counts;
 use super::families::Families;
-use super::metrics::Metrics;
+use super::metrics::{DaemonCounters, Metrics};
 use crate::status::{Backend, Service, Status};
 use chinthe_core::{AdminState, Verdict};
+use chinthe_proxy::{Ending, Rejection};
 use chinthe_wire::backend_id;
 
 pub(super) fn add(
     families: &mut Families<'_>,
     status: &Status,
+    daemon: &DaemonCounters,
     metrics: &Metrics,
     process: &[MetricFamily],
 ) {
-    add_process(families, status, process);
+    add_process(families, status, daemon, process);
     for service in status.services.iter().filter(|service| service.enabled) {
         let mut downs = 0;
         for backend in &service.backends {
@@ -36,7 +38,12 @@ pub(super) fn add(
     }
 }
 
-fn add_process(families: &mut Families<'_>, status: &Status, process: &[MetricFamily]) {
+fn add_process(
+    families: &mut Families<'_>,
+    status: &Status,
+    daemon: &DaemonCounters,
+    process: &[MetricFamily],
+) {
     let sum = |value: fn(&Service) -> u64| status.services.iter().map(value).sum::<u64>();
     let limit = status.proxy.connections_limit;
     let accepted = sum(|service| service.connections_total.unwrap_or(0));
@@ -116,13 +123,13 @@ fn add_process(families: &mut Families<'_>, status: &Status, process: &[MetricFa
     families.add(
         "haproxy_process_bytes_out_total",
         &[],
-        sum(|service| service.traffic.bytes_out),
+        sum(|service| service.traffic.bytes.sent),
         "Bytes sent to clients.",
     );
     families.add(
         "haproxy_process_dropped_logs_total",
         &[],
-        status.daemon.log_lines_dropped,
+        daemon.log_lines_dropped,
         "Log lines dropped.",
     );
 }
@@ -166,19 +173,19 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
     families.add(
         "haproxy_frontend_bytes_in_total",
         &proxy,
-        service.traffic.bytes_in,
+        service.traffic.bytes.received,
         "Bytes from clients.",
     );
     families.add(
         "haproxy_frontend_bytes_out_total",
         &proxy,
-        service.traffic.bytes_out,
+        service.traffic.bytes.sent,
         "Bytes to clients.",
     );
     families.add(
         "haproxy_frontend_denied_connections_total",
         &proxy,
-        rejected(service, "source_limit"),
+        rejected(service, Rejection::SourceLimit),
         "Connections refused because their client had too many.",
     );
     families.add(
@@ -190,7 +197,7 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
     families.add(
         "haproxy_frontend_internal_errors_total",
         &proxy,
-        rejected(service, "resources"),
+        rejected(service, Rejection::Resources),
         "Connections closed because this host had no resources left.",
     );
 }
@@ -207,10 +214,10 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
             0
         }
     });
-    let connects: u64 = traffic.connect_durations.buckets.iter().sum();
-    let connect_time = traffic.connect_durations.sum.as_secs_f64() / connects.max(1) as f64;
-    let response_time =
-        traffic.first_bytes.sum.as_secs_f64() / sum(&|server| server.traffic.replies).max(1) as f64;
+    let connects: u64 = traffic.connect_duration.count();
+    let connect_time = traffic.connect_duration.sum.as_secs_f64() / connects.max(1) as f64;
+    let response_time = traffic.first_byte.sum.as_secs_f64()
+        / sum(&|server| server.traffic().replies).max(1) as f64;
 
     for (state, is_current) in [("UP", service.up), ("DOWN", !service.up)] {
         families.add(
@@ -301,13 +308,13 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add(
         "haproxy_backend_redispatch_warnings_total",
         &proxy,
-        traffic.connect_retries,
+        traffic.retries,
         "Further attempts with another server.",
     );
     families.add(
         "haproxy_backend_client_aborts_total",
         &proxy,
-        rejected(service, "client_gone") + sum(&client_aborts),
+        rejected(service, Rejection::ClientGone) + sum(&client_aborts),
         "Connections that clients have reset, or closed before they had a server.",
     );
     families.add(
@@ -319,7 +326,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add(
         "haproxy_backend_response_errors_total",
         &proxy,
-        sum(&|server| server.traffic.failed()),
+        sum(&|server| server.traffic().failed()),
         "Connections that servers have reset, or have left without a reply.",
     );
     families.add(
@@ -331,7 +338,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add(
         "haproxy_backend_internal_errors_total",
         &proxy,
-        rejected(service, "resources"),
+        rejected(service, Rejection::Resources),
         "Connections closed because this host had no resources left.",
     );
     families.add(
@@ -343,13 +350,13 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add(
         "haproxy_backend_bytes_in_total",
         &proxy,
-        traffic.bytes_in,
+        traffic.bytes.received,
         "Bytes to servers.",
     );
     families.add(
         "haproxy_backend_bytes_out_total",
         &proxy,
-        traffic.bytes_out,
+        traffic.bytes.sent,
         "Bytes from servers.",
     );
 }
@@ -368,7 +375,7 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
     let last_change = Timestamp::now()
         .duration_since(counts.changed_at)
         .as_secs_f64();
-    let traffic = &server.traffic;
+    let traffic = server.traffic();
     let connected = server.connections_total.unwrap_or(0);
 
     for state in ["UP", "DOWN", "MAINT", "DRAIN"] {
@@ -484,44 +491,33 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
     families.add(
         "haproxy_server_bytes_in_total",
         &labels,
-        traffic.bytes_in,
+        traffic.bytes.received,
         "Bytes to the server.",
     );
     families.add(
         "haproxy_server_bytes_out_total",
         &labels,
-        traffic.bytes_out,
+        traffic.bytes.sent,
         "Bytes from the server.",
     );
 }
 
 fn failures(server: &Backend) -> u64 {
-    server
-        .traffic
-        .connect_failures
-        .iter()
-        .map(|(_, count)| count)
-        .sum()
+    server.traffic().connect_failures.iter().sum()
 }
 
 fn client_aborts(server: &Backend) -> u64 {
-    server.traffic.ended(&["client_reset"])
+    server.traffic().endings[Ending::ClientReset as usize]
 }
 
 fn server_aborts(server: &Backend) -> u64 {
-    server.traffic.ended(&["backend_reset"])
+    server.traffic().endings[Ending::BackendReset as usize]
 }
 
 fn attempts(server: &Backend) -> u64 {
     server.connections_total.unwrap_or(0) + failures(server)
 }
 
-fn rejected(service: &Service, reason: &str) -> u64 {
-    service
-        .traffic
-        .rejected
-        .iter()
-        .filter(|(known, _)| *known == reason)
-        .map(|(_, count)| count)
-        .sum()
+fn rejected(service: &Service, reason: Rejection) -> u64 {
+    service.traffic.rejected[reason as usize]
 }

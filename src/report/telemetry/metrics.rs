@@ -1,7 +1,7 @@
 //! The metrics of this node: the driver's counters, the process, and the values of the status.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -12,8 +12,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::backend_counters::BackendCounters;
 use super::counters::Counters;
-use super::exposition::{Exemplars, MetricsFormat, encode};
-use super::families::{Families, Value as _};
+use super::exemplars::Exemplars;
+use super::families::{Families, MetricsFormat, Value as _};
 use super::trace_id::FailoverTrace;
 use super::{haproxy, keepalived, status_metrics};
 use crate::status::Status;
@@ -35,6 +35,21 @@ const HEALTH_CHECKS: [&str; 3] = [
     "chinthe_backend_disagreement",
 ];
 
+/// What the daemon counts of itself, since its start.
+#[derive(Debug, Clone, Default)]
+pub struct DaemonCounters {
+    /// Requests to the admin server, by path and HTTP status code.
+    pub admin_requests: Vec<(&'static str, u16, u64)>,
+    /// Trace spans that have ended.
+    pub spans_ended: u64,
+    /// Trace spans that a collector has accepted.
+    pub spans_delivered: u64,
+    /// Log lines that were dropped because standard error was blocked.
+    pub log_lines_dropped: u64,
+    /// Events that are missing in the event stream.
+    pub events_dropped: u64,
+}
+
 /// The metrics of this node. Clones share their counters.
 #[derive(Debug, Clone)]
 pub struct Metrics {
@@ -43,7 +58,7 @@ pub struct Metrics {
     /// How often this node has acquired and released each VIP: only `keepalived_compat` shows it.
     pub(super) holds: IntCounterVec,
     process: Arc<ProcessCollector>,
-    exemplars: Arc<Exemplars>,
+    exemplars: Arc<Mutex<Exemplars>>,
     backends: BTreeMap<BackendId, Arc<BackendCounters>>,
     vips: Vec<String>,
     options: config::Metrics,
@@ -167,10 +182,8 @@ impl Metrics {
             .failover_duration
             .with([vip, phase])
             .observe(duration.as_secs_f64());
-        let labels = [("vip", vip), ("phase", phase)];
-        self.exemplars.add(
-            "chinthe_failover_duration_seconds",
-            &labels,
+        self.exemplars().add(
+            &["chinthe_failover_duration_seconds", vip, phase],
             duration,
             trace,
         );
@@ -184,13 +197,17 @@ impl Metrics {
         duration: Duration,
         trace: FailoverTrace,
     ) {
-        let labels = [("service", service)];
-        self.exemplars.add(
-            "chinthe_service_connect_duration_seconds",
-            &labels,
+        self.exemplars().add(
+            &["chinthe_service_connect_duration_seconds", service],
             duration,
             trace,
         );
+    }
+
+    fn exemplars(&self) -> MutexGuard<'_, Exemplars> {
+        self.exemplars
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The counters of a configured backend.
@@ -206,7 +223,12 @@ impl Metrics {
     }
 
     /// All metrics as text, by name.
-    pub fn render(&self, format: MetricsFormat, status: &Status) -> String {
+    pub fn render(
+        &self,
+        format: MetricsFormat,
+        status: &Status,
+        daemon: &DaemonCounters,
+    ) -> String {
         let holds_vip =
             status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
         let is_shown = |name: &str| match self.options.detail {
@@ -215,12 +237,12 @@ impl Metrics {
             Detail::Holder => holds_vip || HEALTH_CHECKS.contains(&name),
             Detail::Aggregate => false,
         };
-        let mut families = Families::new(&is_shown);
-        self.collect(status, &mut families);
-        encode(&families.into_texts(), format, &self.exemplars)
+        let mut families = Families::new(format, &is_shown, &self.exemplars());
+        self.collect(status, daemon, &mut families);
+        families.into_text()
     }
 
-    fn collect(&self, status: &Status, families: &mut Families<'_>) {
+    fn collect(&self, status: &Status, daemon: &DaemonCounters, families: &mut Families<'_>) {
         let process = self.process.collect();
         for family in &process {
             if family.name() == "process_cpu_seconds_total" {
@@ -249,9 +271,9 @@ impl Metrics {
         self.backends
             .values()
             .for_each(|backend| backend.add_to(families));
-        status_metrics::add(families, status);
+        status_metrics::add(families, status, daemon);
         if self.options.haproxy_compat {
-            haproxy::add(families, status, self, &process);
+            haproxy::add(families, status, daemon, self, &process);
         }
         if self.options.keepalived_compat {
             keepalived::add(families, status, self);

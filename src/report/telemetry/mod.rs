@@ -15,7 +15,7 @@
 //! * A value of the [`Status`](crate::status::Status) needs a call of `families.add` in
 //!   `status_metrics.rs`.
 //! * Something that the admin server counts: count it in `admin/context.rs`, pass the total to
-//!   `Daemon::metrics`, which copies it to a new field of `status/counters.rs`, and call
+//!   `Daemon::metrics`, which copies it to a new field of `DaemonCounters`, and call
 //!   `families.add` for that field.
 //!
 //! The list in `dashboards/README.md` is generated from the help texts.
@@ -23,7 +23,7 @@
 mod backend_counters;
 mod counters;
 pub mod event;
-mod exposition;
+mod exemplars;
 mod families;
 mod haproxy;
 mod journal;
@@ -39,8 +39,8 @@ pub mod trace_id;
 
 pub use backend_counters::BackendCounters;
 pub use event::{Event, VOCABULARY, milliseconds};
-pub use exposition::MetricsFormat;
-pub use metrics::{Metrics, VERSION};
+pub use families::MetricsFormat;
+pub use metrics::{DaemonCounters, Metrics, VERSION};
 pub use record::Record;
 pub use spans::{Takeover, Tracing};
 pub use trace_id::FailoverTrace;

@@ -5,12 +5,15 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::families::Families;
-use super::metrics::{REVISION, VERSION};
-use crate::status::{Backend, Durations, ProblemKind, Service, Status, Vip};
+use super::metrics::{DaemonCounters, REVISION, VERSION};
+use crate::status::{Backend, ProblemKind, Service, Status, Vip};
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
+use chinthe_proxy::{
+    CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, FIRST_BYTE_BOUNDS, Histogram,
+};
 
-pub(super) fn add(families: &mut Families<'_>, status: &Status) {
-    add_node(families, status);
+pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounters) {
+    add_node(families, status, daemon);
     add_cluster(families, status);
     for vip in &status.vips {
         add_vip(families, vip, &status.node);
@@ -23,7 +26,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status) {
     }
 }
 
-fn add_node(families: &mut Families<'_>, status: &Status) {
+fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounters) {
     let own = status.own_member();
     let role = if own.is_some_and(|own| own.witness) {
         "witness"
@@ -88,7 +91,6 @@ fn add_node(families: &mut Families<'_>, status: &Status) {
     families.add("chinthe_forwarding_unconfirmed", &[], forwarding.unconfirmed,
         "Changes of connections that another node has not confirmed. If this node died now, these connections would end.");
 
-    let daemon = &status.daemon;
     families.add(
         "chinthe_log_lines_dropped_total",
         &[],
@@ -228,7 +230,7 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
             "This node's priority for the VIP: as configured (base) and with all weights (effective).");
     }
     for track in &vip.tracks {
-        let labels = [name, ("kind", track.kind), ("tracked", &track.name)];
+        let labels = [name, ("kind", &track.kind), ("tracked", &track.name)];
         families.add("chinthe_vip_track_weight", &labels, track.weight,
             "What a tracked service or check adds to this node's priority; 0 if it only decides on eligibility.");
     }
@@ -285,15 +287,15 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
         "Connections of clients that wait for a usable backend. They are also in `connections_active`.");
     families.add("chinthe_service_connections_limit", &[name], service.connections_limit.unwrap_or(shared_limit),
         "Connections of clients that may be open: the service's own limit, else the limit shared by all services.");
-    for (reason, connections) in &traffic.rejected {
+    for (reason, connections) in traffic.rejected.named() {
         families.add(
             "chinthe_service_connections_rejected_total",
             &[name, ("reason", reason)],
-            *connections,
+            connections,
             "Connections of clients that were closed without a backend, by reason.",
         );
     }
-    for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
+    for (direction, bytes) in [("in", traffic.bytes.received), ("out", traffic.bytes.sent)] {
         families.add(
             "chinthe_service_bytes_total",
             &[name, ("direction", direction)],
@@ -304,23 +306,25 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
     families.add(
         "chinthe_service_connect_retries_total",
         &[name],
-        traffic.connect_retries,
+        traffic.retries,
         "Attempts to connect a client to another backend after the first one failed or was slow.",
     );
     families.add_durations(
         "chinthe_service_connect_duration_seconds",
         &[name],
-        &traffic.connect_durations,
+        &CONNECT_DURATION_BOUNDS,
+        &traffic.connect_duration,
         "Duration of successful attempts to connect to a backend.",
     );
     families.add_durations(
         "chinthe_service_connection_duration_seconds",
         &[name],
-        &traffic.connection_durations,
+        &CONNECTION_DURATION_BOUNDS,
+        &traffic.connection_duration,
         "Duration of connections that had a backend, counted when they end.",
     );
     if service.is_relayed {
-        families.add_durations("chinthe_service_first_byte_seconds", &[name], &traffic.first_bytes,
+        families.add_durations("chinthe_service_first_byte_seconds", &[name], &FIRST_BYTE_BOUNDS, &traffic.first_byte,
             "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
     }
 }
@@ -336,7 +340,7 @@ fn state_of(backend: &Backend, is_served: bool) -> &'static str {
 fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend) {
     let name = [("service", &*service.name), ("backend", &backend.name)];
     let with = |label, value| [name[0], name[1], (label, value)];
-    let traffic = &backend.traffic;
+    let traffic = backend.traffic();
 
     families.add(
         "chinthe_backend_up",
@@ -393,15 +397,15 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
         backend.connections_active,
         "Connections open to the backend.",
     );
-    for (reason, attempts) in &traffic.connect_failures {
+    for (reason, attempts) in traffic.connect_failures.named() {
         families.add(
             "chinthe_backend_connect_failures_total",
             &with("reason", reason),
-            *attempts,
+            attempts,
             "Attempts to connect to the backend that failed, by reason.",
         );
     }
-    for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
+    for (direction, bytes) in [("in", traffic.bytes.received), ("out", traffic.bytes.sent)] {
         families.add(
             "chinthe_backend_bytes_total",
             &with("direction", direction),
@@ -412,23 +416,23 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     if !service.is_relayed {
         return;
     }
-    for (end, connections) in &traffic.ends {
+    for (end, connections) in traffic.endings.named() {
         families.add(
             "chinthe_backend_connections_closed_total",
             &with("end", end),
-            *connections,
+            connections,
             "Proxied TCP connections to the backend that have ended, by how they ended.",
         );
     }
     let sum = Duration::from_micros(traffic.reply_microseconds);
-    let first_bytes = Durations {
-        bounds: &[],
+    let first_bytes = Histogram {
         buckets: vec![traffic.replies],
         sum,
     };
     families.add_durations(
         "chinthe_backend_first_byte_seconds",
         &name,
+        &[],
         &first_bytes,
         "Time to the backend's first byte, as a sum and a count. The service has the buckets.",
     );

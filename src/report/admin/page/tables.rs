@@ -228,10 +228,10 @@ fn backend_table(
                         td { (backend.weight) }
                         td { (backend.cluster_connections()) }
                         td { (backend.connections_total.unwrap_or(0)) }
-                        td { (backend.traffic.failed()) }
-                        td { (bytes_text(backend.traffic.bytes_in)) }
-                        td { (bytes_text(backend.traffic.bytes_out)) }
-                        td { (reply_time_text(backend.traffic.mean_reply_time())) }
+                        td { (backend.traffic().failed()) }
+                        td { (bytes_text(backend.traffic().bytes.received)) }
+                        td { (bytes_text(backend.traffic().bytes.sent)) }
+                        td { (reply_time_text(backend.traffic().mean_reply_time())) }
                         td {
                             (backend.address_text())
                             @for endpoint in &backend.endpoints {

@@ -50,8 +50,15 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
         "{page}"
     );
     status.vips[0].holder = None;
-    let vip = &status.vips[0].clone();
-    report(&mut status, [Problem::VipWithoutHolder { vip }]);
+
+    report(
+        &mut status,
+        [Problem::VipWithoutHolder {
+            vip: "vi_1".into(),
+            reasons: crate::status::Excerpt::default(),
+            is_address_answered: false,
+        }],
+    );
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
     assert!(
@@ -107,8 +114,8 @@ fn two_holders_of_one_vip_are_a_conflict() {
     report(
         &mut status,
         [Problem::VipConflict {
-            vip: "vi_1",
-            holders: ["ha1", "ha2"].into(),
+            vip: "vi_1".into(),
+            holders: ["ha1", "ha2"].map(String::from).into(),
         }],
     );
     let page = render(&status);

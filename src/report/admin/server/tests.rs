@@ -68,7 +68,12 @@ static STATUS: LazyLock<Status> = LazyLock::new(|| {
 impl Daemon for TestDaemon {
     fn status(&self) -> Status {
         let mut status = STATUS.clone();
-        status.set_age(Duration::from_millis(self.age_ms));
+        status.age_ms = self.age_ms;
+        let age = Duration::from_millis(self.age_ms);
+        let hang = crate::status::Problem::ControlLoopHangs { age }.describe(&status.node);
+        status
+            .problems
+            .extend((age > Duration::from_millis(1800)).then_some(hang));
         status
     }
 

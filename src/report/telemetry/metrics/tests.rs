@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::status::{
-    Backend, BackendTraffic, Check, DaemonCounters, Durations, Grants, Majority, Member, Problem,
-    ProblemKind, ProxyTraffic, Service, ServiceTraffic, Track, Vip,
+    Backend, Check, Excerpt, Grants, Majority, Member, Problem, ProblemKind, Proxy, Service, Track,
+    Vip,
 };
-use chinthe_core::{AdminState, Cause, MemberState, Phases, Time, Verdict, VipId};
+use chinthe_core::{AdminState, Cause, FailureKind, MemberState, Phases, Time, Verdict, VipId};
 use chinthe_wire::backend_id;
 
 /// The families and series of a text.
@@ -132,20 +132,6 @@ fn metrics_with(options: &str) -> Metrics {
     )
 }
 
-const BOUNDS: &[Duration] = &[
-    Duration::from_micros(500),
-    Duration::from_secs(1),
-    Duration::from_secs(3600),
-];
-
-fn durations(buckets: [u64; 4], sum: Duration) -> Durations {
-    Durations {
-        bounds: BOUNDS,
-        buckets: buckets.to_vec(),
-        sum,
-    }
-}
-
 /// The status of a node that has just started with [`CONFIG`].
 fn status() -> Status {
     let vip = |name: &str| Vip {
@@ -156,13 +142,6 @@ fn status() -> Status {
     };
     let backend = |name: &str| Backend {
         name: name.to_owned(),
-        traffic: BackendTraffic {
-            connect_failures: ["refused", "timeout", "overdue", "unreachable", "other"]
-                .map(|r| (r, 0))
-                .into(),
-            ends: [("normal".to_owned(), 0)].into(),
-            ..BackendTraffic::default()
-        },
         ..Backend::default()
     };
     let service = Service {
@@ -170,19 +149,16 @@ fn status() -> Status {
         name: "myweb".to_owned(),
         enabled: true,
         backends: vec![backend("web1"), backend("web2")],
-        traffic: ServiceTraffic {
-            rejected: ["no_backend", "resources", "client_gone", "source_limit"]
-                .map(|reason| (reason, 0))
-                .into(),
-            connect_durations: durations([0; 4], Duration::ZERO),
-            connection_durations: durations([0; 4], Duration::ZERO),
-            ..ServiceTraffic::default()
-        },
         ..Service::default()
     };
     let problems = [
         Problem::NodeNotReady { unmet: Vec::new() }.describe(""),
-        Problem::VipWithoutHolder { vip: &vip("vi_1") }.describe(""),
+        Problem::VipWithoutHolder {
+            vip: "vi_1".into(),
+            reasons: Excerpt::default(),
+            is_address_answered: false,
+        }
+        .describe(""),
     ];
     Status {
         problems: problems.into(),
@@ -213,7 +189,7 @@ fn member(name: &str, state: MemberState) -> Member {
 }
 
 fn scrape(metrics: &Metrics, status: &Status) -> Scrape {
-    Scrape::parse(&metrics.render(MetricsFormat::Text, status))
+    Scrape::parse(&metrics.render(MetricsFormat::Text, status, &DaemonCounters::default()))
 }
 
 fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m BackendCounters {
@@ -364,12 +340,12 @@ fn every_series_exists_from_the_start_at_zero() {
         ("chinthe_backend_admin_state", 2 * 3),
         ("chinthe_backend_views", 2 * 3),
         ("chinthe_backend_disagreement", 2),
-        ("chinthe_backend_connect_failures_total", 2 * 5),
+        ("chinthe_backend_connect_failures_total", 2 * 7),
         ("chinthe_backend_bytes_total", 2 * 2),
-        ("chinthe_service_connections_rejected_total", 4),
+        ("chinthe_service_connections_rejected_total", 6),
         (
             "chinthe_service_connect_duration_seconds_bucket",
-            BOUNDS.len() + 1,
+            chinthe_proxy::CONNECT_DURATION_BOUNDS.len() + 1,
         ),
         ("chinthe_peer_messages_total", 4 * 2),
         ("chinthe_peer_messages_rejected_total", 4 * 16),
@@ -416,7 +392,7 @@ fn a_series_that_should_not_occur_appears_with_its_first_count() {
     ];
     let shown = || series.map(|series| scrape(&metrics, &status()).series.contains_key(series));
     assert_eq!(shown(), [false; 2]);
-    backend_of(&metrics, "web1").count_check(Err("status"));
+    backend_of(&metrics, "web1").count_check(Err(FailureKind::Status));
     metrics.transition(
         "vi_1",
         &Transition {
@@ -460,7 +436,7 @@ fn what_the_driver_reports_is_counted() {
     metrics.failover_phase("vi_2", "total", ms(178), trace());
     backend_of(&metrics, "web2").count_transition(Verdict::Down);
     backend_of(&metrics, "web2").count_check(Ok(ms(3)));
-    backend_of(&metrics, "web2").count_check(Err("timeout"));
+    backend_of(&metrics, "web2").count_check(Err(FailureKind::Timeout));
     let counters = &metrics.counters;
     counters.vip_conflicts.with(["vi_1", "arp"]).inc();
     counters.gossip_convergence.with([]).observe(0.02);
@@ -563,9 +539,9 @@ fn downtime_grows_while_a_backend_is_down() {
 #[expect(clippy::float_cmp, reason = "small whole numbers are exact")]
 fn a_service_without_a_limit_shows_that_of_the_proxy() {
     let mut status = status();
-    status.proxy = ProxyTraffic {
+    status.proxy = Proxy {
         connections_limit: 9744,
-        ..ProxyTraffic::default()
+        ..Proxy::default()
     };
     for (limit, shown) in [(Some(100), 100.0), (None, 9744.0)] {
         status.services[0].connections_limit = limit;
@@ -592,7 +568,7 @@ fn a_witness_has_the_role_witness() {
 fn the_status_is_shown_as_it_is() {
     let mut status = status();
     status.ready = true;
-    status.daemon = DaemonCounters {
+    let daemon = DaemonCounters {
         admin_requests: vec![("/metrics", 200, 9)],
         spans_ended: 8,
         spans_delivered: 7,
@@ -617,7 +593,7 @@ fn the_status_is_shown_as_it_is() {
     vip.holder = Some("ha1".to_owned());
     vip.effective_priority = 103;
     vip.tracks = vec![Track {
-        kind: "check",
+        kind: "check".into(),
         name: "haproxy".to_owned(),
         weight: -2,
     }];
@@ -626,14 +602,16 @@ fn the_status_is_shown_as_it_is() {
         promised_to: None,
     });
     let service = &mut status.services[0];
-    service.traffic = ServiceTraffic {
-        rejected: vec![("no_backend", 3), ("resources", 0)],
-        bytes_out: 9_007_199_254_740_991,
-        connect_durations: durations([90, 9, 0, 1], ms(1500)),
-        connect_retries: 4,
-        connection_durations: durations([5, 0, 0, 1], Duration::from_secs(7200)),
-        ..ServiceTraffic::default()
+    let traffic = &mut service.traffic;
+    traffic.rejected[chinthe_proxy::Rejection::NoBackend as usize] = 3;
+    traffic.bytes.sent = 9_007_199_254_740_991;
+    traffic.retries = 4;
+    let histogram = |buckets: &[u64], sum| chinthe_proxy::Histogram {
+        buckets: buckets.into(),
+        sum,
     };
+    traffic.connect_duration = histogram(&[0, 90, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 1], ms(1500));
+    traffic.connection_duration = histogram(&[5, 0, 0, 0, 0, 0, 0, 1], Duration::from_secs(7200));
     service.backends[0].admin = AdminState::Drain;
     service.backends[0].views = [
         ("ha1", Verdict::Up),
@@ -642,7 +620,7 @@ fn the_status_is_shown_as_it_is() {
     ]
     .map(|(n, v)| (n.into(), v))
     .into();
-    let scrape = scrape(&metrics(), &status);
+    let scrape = Scrape::parse(&metrics().render(MetricsFormat::Text, &status, &daemon));
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is("chinthe_ready", 1.0);
     is("chinthe_log_lines_dropped_total", 7.0);
@@ -775,7 +753,11 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
     metrics.failover_phase("vi_2", "announce", ms(1), trace());
     metrics.failover_phase("vi_2", "total", ms(178), trace());
     let id = trace().trace.to_string();
-    let text = metrics.render(MetricsFormat::OpenMetrics, &status());
+    let text = metrics.render(
+        MetricsFormat::OpenMetrics,
+        &status(),
+        &DaemonCounters::default(),
+    );
     let exemplars: Vec<&str> = text.lines().filter(|line| line.contains(&id)).collect();
     assert_eq!(exemplars.len(), 5, "{exemplars:?}");
     let total = r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="total",le="0.2"} 1 # {trace_id=""#;
@@ -784,7 +766,11 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
         "{exemplars:?}"
     );
     assert!(text.ends_with("# EOF\n"));
-    assert!(!metrics.render(MetricsFormat::Text, &status()).contains(&id));
+    assert!(
+        !metrics
+            .render(MetricsFormat::Text, &status(), &DaemonCounters::default())
+            .contains(&id)
+    );
 }
 
 #[test]
@@ -792,9 +778,15 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
     let metrics = metrics();
     metrics.connected_after_failover("myweb", Duration::from_micros(300), trace());
     let mut status = status();
-    status.services[0].traffic.connect_durations =
-        durations([1, 0, 0, 0], Duration::from_micros(300));
-    let text = metrics.render(MetricsFormat::OpenMetrics, &status);
+    status.services[0].traffic.connect_duration = chinthe_proxy::Histogram {
+        buckets: vec![0, 1],
+        sum: Duration::from_micros(300),
+    };
+    let text = metrics.render(
+        MetricsFormat::OpenMetrics,
+        &status,
+        &DaemonCounters::default(),
+    );
     let wanted = format!(
         "chinthe_service_connect_duration_seconds_bucket{{service=\"myweb\",le=\"0.0005\"}} 1 \
          # {{trace_id=\"{}\",span_id=\"{}\"}} 0.0003 ",
@@ -819,16 +811,19 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
         ..transition(None)
     };
     metrics.transition("vi_1", &released, trace());
-    backend_of(&metrics, "web1").count_check(Err("refused"));
+    backend_of(&metrics, "web1").count_check(Err(FailureKind::Refused));
     let mut status = status();
     status.ready = true;
     status.vips[1].state = VipState::Active;
     let service = &mut status.services[0];
     service.connections_total = Some(7);
-    service.traffic.connect_retries = 2;
+    service.traffic.retries = 2;
     service.backends[0].usable = true;
     service.backends[0].weight = 3;
-    service.backends[0].traffic.connect_failures = vec![("refused", 2)];
+    service.backends[0]
+        .traffic
+        .get_or_insert_default()
+        .connect_failures[chinthe_proxy::ConnectFailure::Refused as usize] = 2;
     let scrape = scrape(&metrics, &status);
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is(r#"haproxy_frontend_sessions_total{proxy="myweb"}"#, 7.0);
@@ -900,7 +895,7 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
 
 /// 100 members, 20 services with 10 backends each, 10 VIPs.
 #[test]
-fn the_metrics_of_a_large_cluster_are_smaller_than_a_megabyte() {
+fn the_metrics_of_a_large_cluster_are_smaller_than_a_mebibyte() {
     use std::fmt::Write as _;
 
     let mut text =
@@ -952,18 +947,31 @@ fn the_metrics_of_a_large_cluster_are_smaller_than_a_megabyte() {
         .collect();
     let metrics = Metrics::new(&config(&text), "5f2c");
     let began = Instant::now();
-    let text = metrics.render(MetricsFormat::OpenMetrics, &large);
+    let text = metrics.render(
+        MetricsFormat::OpenMetrics,
+        &large,
+        &DaemonCounters::default(),
+    );
     eprintln!(
         "{} series, {} bytes in {:?}",
         text.lines().filter(|line| !line.starts_with('#')).count(),
         text.len(),
         began.elapsed()
     );
-    assert!(text.len() < 1_000_000, "{} bytes", text.len());
+    assert!(text.len() < 1 << 20, "{} bytes", text.len());
     for vip in &mut large.vips {
         vip.state = VipState::Backup;
     }
-    assert!(metrics.render(MetricsFormat::OpenMetrics, &large).len() < text.len() / 2);
+    assert!(
+        metrics
+            .render(
+                MetricsFormat::OpenMetrics,
+                &large,
+                &DaemonCounters::default()
+            )
+            .len()
+            < text.len() / 2
+    );
 }
 
 #[test]
@@ -974,10 +982,10 @@ fn counters_continue_after_a_reload_if_their_names_are_still_configured() {
     before.transition("vi_2", &transition(None), trace());
     backend_of(&before, "web1").count_transition(Verdict::Down);
     for backend in ["web1", "web2"] {
-        backend_of(&before, backend).count_check(Err("refused"));
+        backend_of(&before, backend).count_check(Err(FailureKind::Refused));
     }
     let after = before.with_config(&config(&CONFIG.replace("web1", "web3")), "07");
-    backend_of(&after, "web2").count_check(Err("refused"));
+    backend_of(&after, "web2").count_check(Err(FailureKind::Refused));
     after.reloaded(true);
     after.reloaded(false);
     let scrape = scrape(&after, &Status::default());
@@ -1020,7 +1028,7 @@ fn a_scrape_with_the_status_before_a_reload_does_not_restore_removed_series() {
         &config(&CONFIG.replace("web1", "web3").replace("vi_1", "vi_3")),
         "07",
     );
-    before.render(MetricsFormat::Text, &status());
+    before.render(MetricsFormat::Text, &status(), &DaemonCounters::default());
     let scrape = scrape(&after, &Status::default());
     let removed = ["web1", "vi_1"];
     assert!(

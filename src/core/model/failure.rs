@@ -1,0 +1,127 @@
+//! Why a health check or a `[[check]]` has failed.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use strum::{Display, EnumDiscriminants, IntoStaticStr, VariantArray};
+
+/// Why a health check failed. The text is for the status and for events.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display, EnumDiscriminants,
+)]
+#[strum_discriminants(
+    name(FailureKind),
+    derive(IntoStaticStr, VariantArray),
+    strum(serialize_all = "snake_case"),
+    doc = "A [`CheckFailure`] without its details: the `result` in the metrics."
+)]
+pub enum CheckFailure {
+    /// No program listens on the port.
+    #[strum(to_string = "refused")]
+    Refused,
+    /// No answer within the check's `timeout`.
+    #[strum(to_string = "timeout")]
+    Timeout,
+    /// No route, no neighbour, or a firewall that rejects the connection.
+    #[strum(to_string = "unreachable")]
+    Unreachable,
+    /// The name has no address, or the lookup took longer than the check's `timeout`.
+    #[strum(to_string = "resolve")]
+    Resolve,
+    /// This node has no file descriptor or memory left. The backend may be healthy.
+    #[strum(to_string = "resources")]
+    Resources,
+    /// The backend closed the connection before its answer was complete.
+    #[strum(to_string = "connection closed")]
+    Closed,
+    /// There was no TLS handshake.
+    #[strum(to_string = "no TLS: {0}")]
+    Tls(String),
+    /// An HTTP status that is not accepted.
+    #[strum(to_string = "HTTP status {0}")]
+    Status(u16),
+    /// The beginning of an answer that does not match.
+    #[strum(to_string = "unexpected answer: {0}")]
+    Answer(String),
+    /// The command of an `exec` check.
+    #[strum(to_string = "{0}")]
+    Command(CommandFailure),
+    /// The backend's agent reports it as down.
+    #[strum(to_string = "its agent says: {0}")]
+    Agent(String),
+    /// Any other error.
+    #[strum(to_string = "other")]
+    Other,
+}
+
+impl CheckFailure {
+    /// The kind of the failure. A command that takes too long counts as a timeout.
+    pub fn kind(&self) -> FailureKind {
+        match self {
+            Self::Command(CommandFailure::Timeout(_)) => FailureKind::Timeout,
+            other => other.into(),
+        }
+    }
+
+    /// Whether the backend runs, and has replied with something else than the check expects.
+    pub fn is_reply(&self) -> bool {
+        matches!(
+            self.kind(),
+            FailureKind::Status | FailureKind::Answer | FailureKind::Command
+        )
+    }
+}
+
+/// Why a command or another `[[check]]` failed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+pub enum CommandFailure {
+    /// The command ended with a status other than 0.
+    #[strum(to_string = "exit status {0}{1}")]
+    Status(i32, LastLines),
+    /// A signal ended the command.
+    #[strum(to_string = "killed by signal {0}{1}")]
+    Signal(i32, LastLines),
+    /// The command was killed because it took too long.
+    #[strum(to_string = "no result within the check's `timeout`{0}")]
+    Timeout(LastLines),
+    /// The command did not start.
+    #[strum(to_string = "the command can't be started: {0}")]
+    Start(String),
+    /// This node has no file descriptor, process or memory left. The checked service may be
+    /// healthy.
+    #[strum(to_string = "resources")]
+    Resources,
+    /// Other users can change this part of the command's path, so the daemon does not run it.
+    #[strum(to_string = "others can write `{0}`: `chmod go-w` on it allows the command")]
+    Writable(String),
+    /// The checked server has failed, for this reason.
+    #[strum(to_string = "{0}")]
+    Server(Box<CheckFailure>),
+    /// The checked process does not run.
+    #[strum(to_string = "no process has the name `{0}`")]
+    NoProcess(String),
+    /// The checked interface is not usable.
+    #[strum(to_string = "the interface `{0}` is missing, is down, or has no carrier")]
+    LinkDown(String),
+    /// The checked file has a number other than 0.
+    #[strum(to_string = "the file has the number {0}")]
+    Number(i16),
+    /// The checked file can't be read.
+    #[strum(to_string = "the file can't be read: {0}")]
+    Unreadable(String),
+}
+
+/// The last lines of a command's output, as one short line without control characters.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LastLines(pub String);
+
+/// The end of a sentence about the command's failure. Empty if the command has printed nothing.
+impl fmt::Display for LastLines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ", output: {}", self.0)
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Which backends of a service get new clients, and whose connections are closed.
+//!
+//! This is the rule that a database has one writer: clients go to one *group* of backends at a time,
+//! and to a backup only while no earlier backend counts as up.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use super::{Backend, Endpoint, Service};
+use crate::model::{
+    AdminState, BackendAddress, BackendId, Balance, MemberId, ProxyHeader, ServiceId,
+    ServiceSettings, Verdict,
+};
+
+/// The backends that may receive new connections, per service. A service without an entry has none.
+pub type Pools = BTreeMap<ServiceId, Pool>;
+
+/// The backends that may receive new connections of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Pool {
+    /// How the backends share the connections.
+    pub balance: Balance,
+    /// Share the connections by weight. A target with weight 0 receives none.
+    pub targets: Vec<Target>,
+    /// Backends whose health checks succeed although clients' connections to them failed. They are
+    /// used in this order, without weights, while no target can take a connection.
+    pub fallback: Vec<Target>,
+    /// A backend hasn't been checked yet. Clients without another backend wait for its first
+    /// result.
+    pub has_unchecked: bool,
+    /// The health checks have marked all backends as down. New clients don't wait.
+    pub is_down: bool,
+    /// Open connections to these addresses are closed, because the backend is down or a replaced
+    /// backup.
+    pub closed: Vec<SocketAddr>,
+    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected
+    /// beside a usable one.
+    pub alive: Vec<SocketAddr>,
+    /// Open connections are also closed when their address leaves `alive`. After a reload or a
+    /// lookup has removed an address, no health check would notice that it is down.
+    pub closes_lost: bool,
+}
+
+/// An address of a backend that may receive new connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target {
+    /// The backend's id.
+    pub backend: BackendId,
+    /// Where the backend listens.
+    pub address: SocketAddr,
+    /// Relative share of the new connections.
+    pub weight: u16,
+    /// How many connections this address may have at once, over all workers. `None` means no limit.
+    pub max_connections: Option<usize>,
+    /// The header with the client's address, if the backend expects one.
+    pub proxy_header: Option<ProxyHeader>,
+    /// The first health check has no result yet. The target gets no connection, and the clients
+    /// that belong to it wait. An unspecified address stands for a name that is not resolved yet.
+    pub is_unchecked: bool,
+}
+
+impl Target {
+    /// A target without a limit.
+    pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
+        Self {
+            backend,
+            address,
+            weight,
+            max_connections: None,
+            proxy_header: None,
+            is_unchecked: false,
+        }
+    }
+}
+
+impl Service {
+    /// The backends that get clients together, in the order of their use: all that are no backups,
+    /// and then each backup on its own.
+    fn groups(&self) -> impl Iterator<Item = Vec<&Backend>> {
+        let (backups, others): (Vec<_>, Vec<_>) = self
+            .backends()
+            .iter()
+            .partition(|backend| backend.settings().is_backup);
+        std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
+    }
+
+    /// Uses the first group with a backend that is up or unchecked. An ejected backend is still up: a
+    /// client that went to a backup after one failed connection would stay there, and a database would
+    /// have two writers.
+    pub(crate) fn pool(&self, settings: &ServiceSettings) -> Pool {
+        let balance = settings.balance;
+        let mut groups = self.groups();
+        let chosen = groups
+            .by_ref()
+            .map(|group| pool_of(&group, balance))
+            .find(|pool| {
+                !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked
+            })
+            .unwrap_or_default();
+        let in_use = || chosen.targets.iter().chain(&chosen.fallback);
+        let has_returned =
+            settings.closes_when_backend_returns && in_use().any(|target| !target.is_unchecked);
+        let replaced = groups
+            .flatten()
+            .filter(|_| has_returned)
+            .flat_map(Backend::endpoints);
+        // One server can be both a backup and another backend, with different checks.
+        let replaced = replaced
+            .filter_map(Endpoint::address)
+            .filter(|address| in_use().all(|target| target.address != *address));
+        let backends = || self.backends().iter();
+        let closing = backends().filter(|_| settings.closes_when_backend_down);
+        let down = closing.flat_map(|backend| {
+            let is_in_maintenance = backend.admin() == AdminState::Maint;
+            backend
+                .endpoints()
+                .iter()
+                .filter(move |endpoint| is_in_maintenance || endpoint.verdict() == Verdict::Down)
+        });
+        let mut ready = backends()
+            .filter(|backend| backend.admin() == AdminState::Ready)
+            .peekable();
+        let checked = backends().filter(|backend| backend.admin() != AdminState::Maint);
+        // Only one session per second learns of a closed port. The others leave an ejected address too,
+        // if there is another one.
+        let is_ejected =
+            |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
+        let leaves_ejected =
+            settings.is_udp && !balance.waits_for_verdict() && !chosen.targets.is_empty();
+        let is_lost = |endpoint: &Endpoint| {
+            endpoint.verdict() == Verdict::Down || leaves_ejected && is_ejected(endpoint)
+        };
+        let alive = checked
+            .flat_map(Backend::endpoints)
+            .filter(|endpoint| !is_lost(endpoint));
+        Pool {
+            balance,
+            alive: alive.filter_map(Endpoint::address).collect(),
+            is_down: ready.peek().is_some()
+                && ready.all(|backend| backend.verdict() == Verdict::Down),
+            closed: down.filter_map(Endpoint::address).chain(replaced).collect(),
+            closes_lost: settings.closes_when_backend_down,
+            ..chosen
+        }
+    }
+
+    /// Whether a service with one writer has another one on `holder` than on this node. `false` while
+    /// either is unknown.
+    pub(crate) fn has_other_writer(&self, settings: &ServiceSettings, holder: MemberId) -> bool {
+        if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
+            return false;
+        }
+        let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
+            let has = |group: &[&Backend], wanted| {
+                group.iter().any(|backend| {
+                    backend.admin() == AdminState::Ready && verdict(backend) == wanted
+                })
+            };
+            let mut groups = self.groups().enumerate();
+            let (index, group) = groups
+                .find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
+            has(&group, Verdict::Up).then_some(index)
+        };
+        let own = group_in_use(&Backend::verdict);
+        let theirs = group_in_use(&|backend| backend.views().get(holder));
+        own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
+    }
+}
+
+fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
+    let mut targets = Vec::new();
+    let mut fallback = Vec::new();
+    let mut has_unchecked = false;
+    for backend in backends.iter().filter(|backend| backend.weight() > 0) {
+        let settings = backend.settings();
+        has_unchecked |= backend.is_unchecked();
+        let target = |address| Target {
+            max_connections: backend.max_connections(address),
+            proxy_header: settings.proxy_header,
+            ..Target::new(settings.id, address, backend.weight())
+        };
+        let parts = match settings.address {
+            // There is no check to wait for. The first clients take their turns in the file's order.
+            BackendAddress::Fixed(address) if settings.has_no_check && backend.is_unchecked() => {
+                vec![(address, 1.0, false)]
+            }
+            _ => parts(backend, balance),
+        };
+        for (address, part, is_unchecked) in parts {
+            has_unchecked |= is_unchecked;
+            targets.push((
+                Target {
+                    is_unchecked,
+                    ..target(address)
+                },
+                part * f64::from(backend.weight()),
+            ));
+        }
+        if !balance.waits_for_verdict() {
+            fallback.extend(backend.last_resorts().into_iter().map(target));
+        }
+    }
+    Pool {
+        targets: with_whole_weights(&targets),
+        fallback,
+        has_unchecked,
+        ..Pool::default()
+    }
+}
+
+/// The addresses of a backend, each with its part of the weight and whether it is unchecked.
+///
+/// With `first` and `source` each client belongs to one address. Unchecked addresses keep their
+/// places there, so that the order of the checks' results changes nothing. With `first` an ejected
+/// address keeps its place, too.
+fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
+    let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
+    let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
+    let mut checked = backend.targets();
+    let endpoints = backend.endpoints().iter();
+    if balance.waits_for_verdict() {
+        checked.extend(
+            backend
+                .last_resorts()
+                .into_iter()
+                .map(|address| (address, 1.0)),
+        );
+    }
+    let all = (checked.len()
+        + endpoints
+            .clone()
+            .filter(|endpoint| is_unchecked(endpoint))
+            .count()) as f64;
+    let part = |endpoint: &Endpoint| {
+        let address = endpoint
+            .address()
+            .unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        match checked.iter().find(|(known, _)| *known == address) {
+            Some((_, part)) => Some((address, part * (checked.len() as f64 / all), false)),
+            None => is_unchecked(endpoint).then_some((address, 1.0 / all, true)),
+        }
+    };
+    endpoints.filter_map(part).collect()
+}
+
+/// The proxy distributes connections by whole numbers.
+fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
+    /// Has many divisors, so that a backend with two to six addresses gets exactly as many
+    /// connections as one with one address.
+    const LARGEST: f64 = 240.0;
+    let largest = targets
+        .iter()
+        .map(|(.., weight)| *weight)
+        .fold(0.0, f64::max);
+    let is_whole = targets.iter().all(|(.., weight)| weight.fract() == 0.0);
+    let scale = if is_whole { 1.0 } else { LARGEST / largest };
+    let target = |(target, weight): &(Target, f64)| Target {
+        weight: (weight * scale).round().max(1.0) as u16,
+        ..*target
+    };
+    targets.iter().map(target).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{BackendSettings, CheckFailure, Time};
+
+    #[test]
+    fn a_holder_has_another_writer_if_its_first_backend_that_is_up_is_another_one() {
+        use Verdict::{Down, Unknown, Up};
+        let me = MemberId(1);
+        let holder = MemberId(2);
+        let address = ([192, 0, 2, 1], 80).into();
+        let ids = [1, 2, 3].map(BackendId);
+        let backend = |id| BackendSettings {
+            id,
+            is_backup: id != ids[0],
+            address: BackendAddress::Fixed(address),
+            ..BackendSettings::default()
+        };
+        let several = ServiceSettings {
+            backends: ids.map(backend).into(),
+            ..ServiceSettings::default()
+        };
+        let one = ServiceSettings {
+            closes_when_backend_down: true,
+            closes_when_backend_returns: true,
+            ..several.clone()
+        };
+        for (settings, verdicts, expected) in [
+            (&one, [Up, Up, Up], true),
+            (&one, [Down, Down, Up], true),
+            (&one, [Down, Up, Down], false),
+            (&one, [Unknown, Up, Up], false),
+            (&one, [Down, Down, Down], false),
+            (&several, [Up, Up, Up], false),
+        ] {
+            let mut service = Service::new(settings);
+            for (position, success) in [false, true, true].into_iter().enumerate() {
+                service.record_check(
+                    position,
+                    Some(address),
+                    (!success).then_some(&CheckFailure::Refused),
+                    me,
+                    Time::ZERO,
+                );
+            }
+            service.record_views(holder, &verdicts);
+            assert_eq!(
+                service.has_other_writer(settings, holder),
+                expected,
+                "{verdicts:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! The replacement of the daemon by a new one: the order in which the parts pass their sockets and
+//! their state on. Each part saves and restores itself, and `crate::upgrade` has the exchange.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use rustix::process::{Signal, getpid, kill_process};
+use serde::{Deserialize, Serialize};
+
+use super::Driver;
+use super::network::SavedNetwork;
+use crate::guard_supervisor::SavedGuard;
+use crate::report::SavedReport;
+use crate::setup::listeners::{Opened, Ports};
+use crate::setup::validation::Running;
+use crate::upgrade::{
+    Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Reason, Replaced,
+    Requester, Sockets, failure,
+};
+use chinthe_config::{ErrorReport, Failure, Transport};
+use chinthe_core::{Cause, SavedState, VipId};
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Role;
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_proxy::Forwarded;
+use chinthe_report::admin::Reloaded;
+use chinthe_report::telemetry::{Event, VERSION};
+
+/// The state of the old daemon.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct State {
+    version: String,
+    core: SavedState,
+    network: SavedNetwork,
+    guard: SavedGuard,
+    report: SavedReport,
+    /// The VIPs whose `notify` has to run again, each with the cause.
+    owed_notify: BTreeMap<VipId, Cause>,
+    /// The changes that the new daemon brings, and the operator who has asked for them.
+    reloaded: Option<(String, String)>,
+    reload_again: bool,
+}
+
+/// What a new daemon has prepared, and uses only after it has taken over.
+pub(crate) struct Inheritance {
+    pub(crate) link: Link,
+    pub(crate) sockets: Sockets,
+    pub(crate) listeners: Opened,
+    pub(crate) files: FilesDigest,
+}
+
+// In the old daemon.
+
+/// Starts a new daemon. This one works as usual meanwhile.
+pub(super) fn start_attempt(driver: &mut Driver, reason: Reason) {
+    let is_signal = matches!(
+        reason,
+        Reason::Replace {
+            requester: Requester { answer: None, .. },
+            ..
+        }
+    );
+    if is_signal && driver.upgrade.is_some() {
+        // A signal to all processes arrives twice.
+        return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
+    }
+    let thread = driver.check_can_change().and_then(|()| {
+        if driver.services.old_daemons.is_full() {
+            let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
+            return Err(
+                Failure::new("too many old daemons still have open connections", hint).into(),
+            );
+        }
+        start_thread(driver, &reason).map_err(|error| failure(&error).into())
+    });
+    match thread {
+        Ok(thread) => driver.upgrade = Some(Attempt::new(reason, thread)),
+        Err(refused) => report_refusal(driver, reason, refused),
+    }
+}
+
+fn start_thread(
+    driver: &Driver,
+    reason: &Reason,
+) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
+    let mut sockets = driver.admin.copy_sockets()?;
+    sockets.add_copy(
+        Purpose::Peers(driver.node.identity.address),
+        driver.network.peers.own_socket(),
+    )?;
+    driver.guard.copy_sockets(&mut sockets)?;
+    driver.services.forwarding.copy_sockets(&mut sockets)?;
+    driver.services.old_daemons.copy_links(&mut sockets)?;
+    let predecessor = Predecessor {
+        node: driver.node.identity.name.clone(),
+        node_port: driver
+            .node
+            .config
+            .admin
+            .node_port
+            .as_ref()
+            .map(|listener| listener.port),
+        is_trial: matches!(reason, Reason::Trial(_)),
+        running: Running::new(&driver.node, Ports::new(), driver.voters()),
+    };
+    let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
+    NewDaemon::start(
+        Arc::clone(&driver.launcher),
+        upgrade,
+        predecessor,
+        sockets,
+        driver.services.proxy.copy_listeners(),
+    )
+}
+
+/// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing
+/// to other nodes.
+pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason)> {
+    let mut attempt = driver.upgrade.take()?;
+    match (hand_over(driver, &mut attempt), attempt.reason) {
+        (Ok(false), reason) => {
+            attempt.reason = reason;
+            driver.upgrade = Some(attempt);
+            return None;
+        }
+        (Ok(true), Reason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
+        (Ok(true), reason) => return Some((attempt.new?, reason)),
+        (Err(refused), reason) => {
+            // Fails if the launcher is dead. Then this process dies, too.
+            let _ = driver.launcher.kill(Role::NewDaemon);
+            report_refusal(driver, reason, refused);
+        }
+    }
+    if attempt.reload_again {
+        request_reload();
+    }
+    None
+}
+
+/// True if the new daemon has accepted the state, or has passed its trial. False while the
+/// attempt continues.
+fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
+    let Attempt {
+        deadline,
+        reload_again,
+        ..
+    } = *attempt;
+    let is_trial = matches!(attempt.reason, Reason::Trial(_));
+    let now = clock::now();
+    let request = match &attempt.reason {
+        Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
+        Reason::Trial(_) => None,
+    };
+    let Some(new) = attempt.ready_daemon(now)? else {
+        return Ok(false);
+    };
+    driver.check_can_change()?;
+    let obstacle = if driver.health.notify.is_running() {
+        Failure::new(
+            "a command of `notify` still runs",
+            "try again when it has ended",
+        )
+    } else if !driver.core.can_save(now) || !driver.guard.supervisor.is_at_rest() {
+        failure(&io::Error::other(
+            "a VIP is moving, or the guard does not work",
+        ))
+    } else if is_trial {
+        return Ok(true);
+    } else {
+        let report = driver.report.save(&driver.core);
+        let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
+        // The offer has a time limit, which must not include the time for saving the events.
+        let now = clock::now();
+        let core = driver.core.save(now);
+        driver.carry_out_outputs();
+        let state = State {
+            version: VERSION.into(),
+            core,
+            network: driver.network.save(&driver.core),
+            guard: driver.guard.save(),
+            report,
+            owed_notify: driver.health.notify.owed().collect(),
+            reloaded,
+            reload_again,
+        };
+        // The holds and the fence that `save` has renewed outlast the offer.
+        return Ok(new
+            .offer(&state, now, driver.core.timing().hold() / 2)
+            .map_err(|error| failure(&error))?);
+    };
+    if now < deadline {
+        Ok(false)
+    } else {
+        Err(obstacle.into())
+    }
+}
+
+fn report_refusal(driver: &mut Driver, reason: Reason, refused: ErrorReport) {
+    match reason {
+        Reason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
+        Reason::Trial(answer) => drop(answer.send(Err(refused))),
+    }
+}
+
+/// Ends everything except the open connections, after the new daemon has accepted the state.
+pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: Reason) -> Replaced {
+    driver.admin.pause.send_replace(true);
+    drop(driver.network.gossip);
+    let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
+    driver.services.proxy.pass_listeners_on();
+    driver.services.proxy.set_forwarded(Forwarded::default());
+    if let Ok((
+        Message::Running {
+            has_forwarder: false,
+        },
+        _,
+    )) = running
+    {
+        driver.services.forwarding.stop();
+    }
+    if let Reason::Replace {
+        changed,
+        requester: Requester { answer, .. },
+    } = reason
+    {
+        let outcome = match running {
+            Ok(_) => Ok(Reloaded {
+                changed: new.changes(changed),
+                config: new.config,
+                ..Reloaded::default()
+            }),
+            Err(error) => Err(Failure::new(
+                format!("the new daemon has failed after it took over: {error}"),
+                "see `chinthe status` and the log",
+            )
+            .into()),
+        };
+        // Fails if the client has closed its connection.
+        let _ = answer.map(|answer| answer.send(outcome));
+    }
+    Replaced {
+        link: new.link,
+        pools: driver.core.pools(),
+        services: driver.node.config.services.clone(),
+        guard: driver.guard.into_guard(),
+    }
+}
+
+// In the new daemon.
+
+/// Waits for the state of the old daemon, and continues its work. Fails if the old daemon
+/// continues itself.
+pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Result<()> {
+    let Inheritance {
+        mut link,
+        mut sockets,
+        listeners,
+        files,
+    } = inheritance;
+    let state: State = loop {
+        link.send(&Message::Ready {
+            version: VERSION.into(),
+            config: driver.node.digest.clone(),
+        })?;
+        if let Some(state) = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)? {
+            break state;
+        }
+    };
+    driver.launcher.take_over()?;
+    driver.guard.inherit_sockets(&mut sockets);
+    driver.launcher.kill(Role::Guard)?;
+    let now = clock::now();
+    let inputs = driver.network.restore(state.network, now);
+    driver.core.restore(&state.core, inputs, now);
+    driver.report.restore(state.report, &driver.core, now);
+    driver
+        .health
+        .notify
+        .restore(&state.owed_notify, &driver.core, now);
+    driver.guard.restore(state.guard, &driver.core);
+    while let Some(action) =
+        driver
+            .guard
+            .supervisor
+            .next_action(&mut driver.core, clock::now(), clock::now())
+    {
+        driver.supervise_guard(action);
+    }
+    driver.carry_out_outputs();
+
+    let streams = listeners
+        .iter()
+        .filter(|(listener, _)| listener.transport == Transport::Tcp);
+    for socket in streams.flat_map(|(_, sockets)| sockets) {
+        // This also changes the length of an inherited queue.
+        if let Err(error) = socket.listen(driver.node.config.proxy.backlog.into()) {
+            tracing::error!(%error, "a proxy worker can't listen");
+        }
+    }
+    driver
+        .services
+        .apply(listeners, &driver.core, &driver.node, clock::now());
+    let has_forwarder = driver.services.forwarding.status().is_some();
+    if has_forwarder {
+        // Its rules stay until the new forwarder replaces them.
+        driver.services.forwarding.inherit_sockets(&mut sockets);
+        driver.launcher.kill(Role::Forwarder)?;
+    }
+    driver.launcher.upgrade()?;
+    driver.launcher.keep_files(files);
+    if has_forwarder {
+        // Only now, because the launcher's channel to a forwarder does not outlast its upgrade.
+        driver.update_services();
+    }
+    Event::NodeUpgraded {
+        node: &driver.node.identity.name,
+        from: &state.version,
+        to: VERSION,
+    }
+    .emit();
+    if let Some((changed, by)) = &state.reloaded {
+        driver.report.metrics.reloaded(true);
+        Event::ConfigReloaded {
+            config: &driver.node.digest,
+            changed,
+            by,
+        }
+        .emit();
+    }
+    driver.publish_snapshot();
+    driver.admin.pause.send_replace(false);
+    // Fails if the old daemon was killed.
+    let _ = link.send(&Message::Running { has_forwarder });
+    driver.services.old_daemons.add(link);
+    while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
+        driver.services.old_daemons.add(Link::new(socket));
+    }
+    if sockets
+        .iter()
+        .any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _)))
+    {
+        driver.services.old_daemons.close_udp_listeners();
+    }
+    if state.reload_again {
+        request_reload();
+    }
+    Ok(())
+}
+
+fn request_reload() {
+    // A process can always send itself a signal.
+    let _ = kill_process(getpid(), Signal::HUP);
+}

@@ -1,0 +1,521 @@
+//! The search for problems, on the node `ha1` of a pair.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::report::observer::all_problems;
+use crate::report::snapshot::VipFacts;
+use crate::setup::{Node, example};
+use chinthe_core::{
+    Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
+    LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, Stamp, Time,
+    VipAdvertisement, ideal_answer,
+};
+use chinthe_report::status::{ProblemText, Status};
+use chinthe_report::telemetry::Metrics;
+use chinthe_wire::seal::Reject;
+use chinthe_wire::{backend_id, check_id, service_id, vip_id};
+
+const FILE: &str = "
+[cluster]
+name = 'myweb'
+[cluster.nodes]
+ha1 = '192.168.56.21'
+ha2 = '192.168.56.22'
+[[vip]]
+name = 'vi_1'
+address = '192.168.56.69'
+interface = 'eth1'
+priority = { ha1 = 101, ha2 = 100 }
+[[service]]
+name = 'myweb'
+listen = ['0.0.0.0:80']
+path_check = false
+[[service.backend]]
+name = 'web1'
+address = '192.168.56.11:80'
+[[service.backend]]
+name = 'web2'
+address = '192.168.56.12:80'
+";
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of `ha1`, and what `ha2` advertises to it; `None` while that node is silent.
+struct Pair {
+    own: Snapshot,
+    other: Option<Advertisement>,
+    sequence: u64,
+}
+
+impl Pair {
+    /// Two healthy nodes, with [`FILE`] after these replacements. `ha1` holds the VIP.
+    fn with(replacements: &[(&str, &str)]) -> Self {
+        let file = replacements
+            .iter()
+            .fold(FILE.to_owned(), |file, (old, new)| file.replace(old, new));
+        let (config, identity, core) = example::started(&file);
+        let vip = vip_id("vi_1");
+        let other = Advertisement {
+            name: "ha2".into(),
+            interval: INTERVAL,
+            hang_timeout: Duration::from_secs(2),
+            guard_runs: true,
+            usable_services: 1,
+            vips: vec![VipAdvertisement {
+                vip,
+                state: VipState::Backup,
+                effective_priority: 100,
+                ..VipAdvertisement::default()
+            }],
+            last_seen: vec![LastSeen {
+                member: member_id("ha1"),
+                address: identity.address,
+                age: Duration::ZERO,
+            }],
+            ..Advertisement::default()
+        };
+        let facts = VipFacts {
+            since: jiff::Timestamp::UNIX_EPOCH,
+            is_present: true,
+            knows_subnet: true,
+            foreign_address: None,
+        };
+        let own = Snapshot {
+            metrics: Arc::new(Metrics::new(&config, "")),
+            core,
+            node: Node {
+                config: config.into(),
+                identity,
+                digest: config::hex(&[0; 8]),
+            },
+            cluster: crate::cluster::state::ClusterState::default(),
+            incidents: crate::report::incidents::Incidents::default(),
+            vips: [(vip, facts)].into(),
+            problems: Vec::new(),
+            forwarding: None,
+            fence_missing: None,
+            secret_ids: Vec::new(),
+            started_at: Time::ZERO,
+            is_stopping: false,
+            now: Time::ZERO,
+        };
+        let mut pair = Self {
+            own,
+            other: Some(other),
+            sequence: 0,
+        };
+        pair.set_link(LinkState::Up);
+        pair.handle(Input::Listening {
+            service: service_id("myweb"),
+            listening: true,
+        });
+        pair.handle(Input::Synced);
+        pair.check(1, None);
+        pair.check(2, None);
+        pair.run_for(2);
+        pair
+    }
+
+    fn new() -> Self {
+        let pair = Self::with(&[]);
+        assert_eq!(pair.messages(), [""; 0]);
+        pair
+    }
+
+    fn handle(&mut self, input: Input) {
+        let Snapshot { core, now, .. } = &mut self.own;
+        core.handle(input, *now);
+        while let Some(output) = core.poll_output() {
+            if let Some(input) = ideal_answer(&output) {
+                core.handle(input, *now);
+            }
+        }
+    }
+
+    fn run_for(&mut self, seconds: u64) {
+        for step in 0..seconds * 200 {
+            self.own.now = self.own.now + INTERVAL / 20;
+            self.handle(Input::Synced);
+            if let Some(other) = self.other.clone().filter(|_| step % 20 == 19) {
+                self.sequence += 1;
+                let message = Message::Advertisement(Advertisement {
+                    sequence: self.sequence,
+                    wall_clock: wall_clock(),
+                    ..other
+                });
+                self.handle(Input::Received {
+                    from: member_id("ha2"),
+                    address: [192, 168, 56, 22].into(),
+                    incarnation: Incarnation::default(),
+                    message,
+                    age: Duration::ZERO,
+                });
+            }
+        }
+    }
+
+    fn other(&mut self) -> &mut Advertisement {
+        self.other.as_mut().expect("it runs")
+    }
+
+    fn set_link(&mut self, state: LinkState) {
+        self.handle(Input::Link {
+            vip: vip_id("vi_1"),
+            state,
+            mac: Mac([2; 6]),
+        });
+    }
+
+    /// Repeats the result of a backend's health check until it is the verdict.
+    fn check(&mut self, number: u8, failure: Option<&CheckFailure>) {
+        let backend = backend_id("myweb", &format!("web{number}"));
+        let address = Some(([192, 168, 56, 10 + number], 80).into());
+        for _ in 0..5 {
+            self.handle(Input::HealthChecked {
+                backend,
+                address,
+                failure: failure.cloned(),
+            });
+        }
+    }
+
+    fn set(&mut self, backend: &str, value: OverrideValue) {
+        let stamp: Stamp = self.own.core.overrides().stamp(0, member_id("ha1"));
+        let entry = Override {
+            value,
+            stamp,
+            expires_unix_ms: None,
+            expires_at: None,
+        };
+        self.handle(Input::Override {
+            target: OverrideTarget::Everywhere {
+                backend: backend.into(),
+            },
+            entry,
+        });
+    }
+
+    fn problems(&self) -> Vec<ProblemText> {
+        let found = find(&self.own, &TrafficWatch::default(), &Counters::default());
+        found
+            .iter()
+            .map(|problem| problem.describe("ha1"))
+            .collect()
+    }
+
+    fn messages(&self) -> Vec<String> {
+        self.problems()
+            .into_iter()
+            .map(|problem| problem.message)
+            .collect()
+    }
+
+    fn kinds(&self) -> Vec<&'static str> {
+        self.problems()
+            .iter()
+            .map(|problem| problem.kind.as_str())
+            .collect()
+    }
+}
+
+#[test]
+fn problems_are_sorted_by_urgency() {
+    let mut pair = Pair::new();
+    pair.check(1, Some(&CheckFailure::Refused));
+    pair.other = None;
+    pair.handle(Input::Shutdown);
+    pair.run_for(3);
+    assert_eq!(
+        pair.kinds(),
+        [
+            "node_not_ready",
+            "vip_without_holder",
+            "member_lost",
+            "backend_down"
+        ]
+    );
+}
+
+#[test]
+fn a_vip_without_a_holder_has_the_reasons() {
+    let mut pair = Pair::new();
+    pair.other().vips.clear();
+    pair.run_for(1);
+    pair.set_link(LinkState::WithoutAddress);
+    let messages = pair.messages();
+    let reason = "its interface `eth1` has lost its own addresses";
+    assert!(
+        messages.contains(&format!("no node holds `vi_1`; `ha1`: {reason}")),
+        "{messages:?}"
+    );
+    assert!(
+        messages.contains(&format!("`ha1` can't hold `vi_1`: {reason}")),
+        "{messages:?}"
+    );
+    assert_eq!(interface_fault(Cause::Drain), None);
+}
+
+#[test]
+fn a_backend_that_is_down_has_the_reason_and_the_node_if_others_reach_it() {
+    let mut pair = Pair::new();
+    pair.handle(Input::HealthViews {
+        member: member_id("ha2"),
+        service: service_id("myweb"),
+        verdicts: vec![Verdict::Up; 2],
+    });
+    pair.check(1, Some(&CheckFailure::Refused));
+    assert_eq!(
+        pair.messages(),
+        ["`myweb/web1` (192.168.56.11:80) is down for `ha1`: it refuses connections"]
+    );
+    pair.check(1, Some(&CheckFailure::Status(503)));
+    assert_eq!(
+        pair.messages(),
+        ["`myweb/web1` (192.168.56.11:80) is down for `ha1`: HTTP status 503"]
+    );
+}
+
+#[test]
+fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another_one_serves() {
+    let replica = Some(&CheckFailure::Status(503));
+    let mut pair = Pair::new();
+    pair.check(1, replica);
+    assert_eq!(pair.kinds(), ["backend_down"]);
+    let mut pair = Pair::with(&[(
+        "path_check = false",
+        "path_check = false\ncheck = { type = 'http', tests_role = true }",
+    )]);
+    pair.check(1, replica);
+    assert_eq!(pair.kinds(), ["backend_unavailable"]);
+    pair.check(2, replica);
+    assert_eq!(
+        pair.kinds(),
+        ["service_without_backend", "backend_down", "backend_down"]
+    );
+}
+
+#[test]
+fn a_delayed_hand_back_is_a_note_if_the_node_would_get_the_vip() {
+    let mut pair = Pair::new();
+    pair.run_for(20);
+    // `ha2` gets the VIP again and again, and never keeps it.
+    for _ in 0..5 {
+        let term = pair.own.core.vips()[0].term();
+        let vip = &mut pair.other().vips[0];
+        vip.reported_holder = Some(chinthe_core::Holder {
+            member: member_id("ha1"),
+            term,
+        });
+        vip.effective_priority = 104;
+        pair.run_for(3);
+    }
+    assert_eq!(
+        pair.messages(),
+        ["`vi_1` does not return to `ha2` yet: `ha2` has lost it repeatedly"]
+    );
+    assert!(!pair.problems()[0].kind.degrades());
+    pair.other().vips[0].effective_priority = 90;
+    pair.run_for(1);
+    assert_eq!(pair.problems(), []);
+}
+
+#[test]
+fn a_priority_for_a_name_that_no_node_has_is_a_note_if_a_member_has_none() {
+    let unknown = |names| {
+        Pair::with(&[
+            ("ha2 = 100", names),
+            (
+                "[cluster.nodes]\nha1 = '192.168.56.21'\nha2 = '192.168.56.22'",
+                "seeds = ['192.168.56.22']",
+            ),
+        ])
+        .messages()
+    };
+    assert_eq!(
+        unknown("backup = 100"),
+        ["no node is called `backup`, so its entry in `priority` of `vi_1` has no effect"]
+    );
+    assert_eq!(
+        unknown("ha2 = 100, ha9 = 99"),
+        [""; 0],
+        "that node may come later"
+    );
+}
+
+const THIRD_NODE: (&str, &str) = ("[[vip]]", "ha3 = '192.168.56.23'\n[[vip]]");
+
+#[test]
+fn a_missing_majority_is_a_problem() {
+    let mut pair = Pair::with(&[
+        THIRD_NODE,
+        ("[cluster.nodes]", "quorum = 'majority'\n[cluster.nodes]"),
+    ]);
+    pair.other().voters = pair
+        .own
+        .core
+        .quorum()
+        .expect("it is configured")
+        .voters()
+        .clone();
+    pair.run_for(1);
+    let message = "no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP".to_owned();
+    assert!(!pair.kinds().contains(&"no_majority"));
+    pair.other = None;
+    pair.run_for(3);
+    assert!(pair.messages().contains(&message), "{:?}", pair.messages());
+}
+
+#[test]
+fn what_an_operator_has_caused_is_no_problem() {
+    let mut pair = Pair::new();
+    pair.other().leaving = true;
+    pair.run_for(1);
+    for admin in [AdminState::Maint, AdminState::Drain] {
+        pair.set("web1", OverrideValue::State(admin));
+        pair.check(1, Some(&CheckFailure::Refused));
+        assert_eq!(pair.problems(), []);
+    }
+}
+
+#[test]
+fn a_new_node_does_not_know_the_cluster_before_a_missing_node_is_reported() {
+    assert!(knows_cluster(&Pair::new().own));
+    let mut pair = Pair::with(&[THIRD_NODE]);
+    pair.run_for(3);
+    assert_eq!(
+        pair.own.now.since(Time::ZERO),
+        ProblemKind::MemberMissing.delay()
+    );
+    assert!(!knows_cluster(&pair.own));
+    pair.run_for(5);
+    assert!(knows_cluster(&pair.own));
+}
+
+#[test]
+fn a_service_without_a_usable_backend_has_the_reason_for_each() {
+    let mut pair = Pair::new();
+    pair.set("web1", OverrideValue::State(AdminState::Drain));
+    pair.set("web2", OverrideValue::Weight(Some(0)));
+    assert_eq!(
+        pair.messages(),
+        ["no backend of `myweb` is usable: `web1` is drained, `web2` has the weight 0"]
+    );
+    pair.set("web2", OverrideValue::State(AdminState::Maint));
+    assert_eq!(
+        pair.messages(),
+        ["no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance"]
+    );
+    let backends = &FILE[FILE.find("[[service.backend]]").expect("it has some")..];
+    assert_eq!(
+        Pair::with(&[(backends, "")]).messages(),
+        ["no backend of `myweb` is usable: it has none"]
+    );
+}
+
+#[test]
+fn a_check_that_fails_is_a_problem_unless_it_is_tracked_in_reverse() {
+    let messages = |reverse: bool| {
+        let check = format!(
+            "track = [{{ check = 'disk', weight = -1, reverse = {reverse} }}]\n[[check]]\nname = 'disk'\ncommand = ['/bin/false']\n[[service]]"
+        );
+        let mut pair = Pair::with(&[("[[service]]", &check)]);
+        pair.handle(Input::CommandChecked {
+            check: check_id("disk"),
+            failure: Some(CommandFailure::Status(1, LastLines::default())),
+        });
+        pair.run_for(2);
+        pair.messages()
+    };
+    assert_eq!(
+        messages(false),
+        ["check `disk` fails on `ha1`: exit status 1"]
+    );
+    assert_eq!(messages(true), [""; 0]);
+}
+
+#[test]
+fn a_missing_node_is_reported_once_with_the_reason_if_there_is_one() {
+    let mut pair = Pair::with(&[THIRD_NODE]);
+    pair.run_for(3);
+    assert_eq!(
+        pair.messages(),
+        ["`ha3` (192.168.56.23) is missing: nothing arrives from it"]
+    );
+    for (reject, expected) in [
+        (
+            Reject::Key,
+            "`ha1` refuses the messages of `ha3` (192.168.56.23): it has another secret",
+        ),
+        (
+            Reject::Cluster,
+            "`ha1` refuses the messages of `ha3` (192.168.56.23): its `cluster.name` differs",
+        ),
+        (
+            Reject::Own,
+            "`ha3` (192.168.56.23) has the same name as `ha1`: they refuse each other's messages",
+        ),
+    ] {
+        for at in [Time::ZERO, pair.own.now] {
+            pair.own
+                .incidents
+                .record_rejected(([192, 168, 56, 23], 7780).into(), reject, at);
+        }
+        assert_eq!(pair.messages(), [expected]);
+    }
+}
+
+#[test]
+fn clocks_that_differ_by_minutes_are_a_problem() {
+    assert!(Problem::of_clock("ha2", Duration::from_secs(4)).is_none());
+    let problem = Problem::of_clock("ha2", Duration::from_secs(301)).unwrap();
+    assert_eq!(
+        problem.describe("ha1").message,
+        "the clocks of `ha1` and `ha2` differ by 5 min"
+    );
+}
+
+#[test]
+fn two_holders_are_a_problem() {
+    let mut pair = Pair::new();
+    pair.other().vips[0].state = VipState::Active;
+    pair.run_for(1);
+    assert_eq!(pair.messages(), ["several nodes hold `vi_1`: `ha1`, `ha2`"]);
+}
+
+#[test]
+fn a_control_loop_hangs_if_its_latest_snapshot_is_too_old() {
+    let own = Pair::new().own;
+    let after =
+        |milliseconds| all_problems(&own, &[], own.now + Duration::from_millis(milliseconds));
+    assert_eq!(after(1200), []);
+    assert_eq!(
+        after(2900)[0].message,
+        "the control loop of `ha1` has not run for 3 s"
+    );
+}
+
+#[test]
+fn a_client_reads_the_whole_status_from_the_json() {
+    let mut pair = Pair::with(&[THIRD_NODE]);
+    pair.check(1, Some(&CheckFailure::Refused));
+    let mut counters = Counters {
+        workers: 2,
+        ..Counters::default()
+    };
+    counters
+        .services
+        .entry(service_id("myweb"))
+        .or_default()
+        .rejected[1] = 3;
+    counters
+        .backends
+        .entry(backend_id("myweb", "web2"))
+        .or_default()
+        .connect_failures[2] = 4;
+    let status = pair.own.status(&counters, pair.problems(), pair.own.now);
+    let json = serde_json::to_string(&status).expect("JSON has all types");
+    assert_eq!(
+        serde_json::from_str::<Status>(&json).expect("it is a status"),
+        status
+    );
+}

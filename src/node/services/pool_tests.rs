@@ -1,0 +1,356 @@
+//! The pools that the core chooses, for configurations as operators write them.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::setup::example;
+use chinthe_config::Config;
+use chinthe_core::{Core, Input, Output, ResolvedAddress, Time};
+
+fn address(host: u8) -> SocketAddr {
+    ([192, 0, 2, host], 80).into()
+}
+
+/// The weights of the only service's targets, by the last byte of their addresses.
+fn weights(core: &Core, config: &Config) -> Vec<(u8, u16)> {
+    let pools = core.pools();
+    let targets = pools[&config.services[0].id].targets.iter();
+    let host = |address: SocketAddr| address.to_string().split(['.', ':']).nth(3)?.parse().ok();
+    targets
+        .map(|target| {
+            (
+                host(target.address).expect("an IPv4 address"),
+                target.weight,
+            )
+        })
+        .collect()
+}
+
+#[test]
+fn one_backup_is_used_while_all_other_backends_are_down() {
+    let backend = |host: u8, backup| {
+        format!(
+            "[[service.backend]]\nname = 'b{host}'\naddress = '192.0.2.{host}:80'\nbackup = {backup}\n"
+        )
+    };
+    let service =
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n";
+    let text = [
+        service,
+        &backend(1, true),
+        &backend(2, false),
+        &backend(3, true),
+    ]
+    .concat();
+    let (config, _, mut core) = example::started(&text);
+    let mut check = |host: u8, success: bool| {
+        let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+        let address = Some(address(host));
+        core.handle(
+            Input::HealthChecked {
+                backend,
+                address,
+                failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+            },
+            Time::ZERO,
+        );
+        weights(&core, &config)
+    };
+    check(1, true);
+    assert_eq!(check(3, true), [], "the other backend may be up");
+    assert_eq!(check(2, false), [(1, 1)]);
+    for _ in 0..3 {
+        check(1, false);
+    }
+    assert_eq!(check(1, false), [(3, 1)]);
+    check(2, true);
+    assert_eq!(check(2, true), [(2, 1)]);
+}
+
+/// A service with these options, whose three backends are up. The last two have the options in
+/// `later`.
+fn three_backends(options: &str, later: &str) -> (Config, Core) {
+    let (config, _, mut core) = example::started(&format!(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'db'\nlisten = ['127.0.0.1:80']\n\
+             check = {{ rise = 1, fall = 1 }}\n{options}\n\
+             backend = [{{ name = 'one', address = '192.0.2.1:80' }}, \
+             {{ name = 'two', address = '192.0.2.2:80' {later} }}, \
+             {{ name = 'three', address = '192.0.2.3:80' {later} }}]"
+    ));
+    for host in [1, 2, 3] {
+        check(&mut core, host, true);
+    }
+    (config, core)
+}
+
+fn check(core: &mut Core, host: u8, success: bool) {
+    let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+    core.handle(
+        Input::HealthChecked {
+            backend,
+            address: Some(address(host)),
+            failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+        },
+        Time::ZERO,
+    );
+}
+
+fn eject(core: &mut Core, host: u8) {
+    let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+    core.handle(
+        Input::ConnectFailed {
+            backend,
+            address: address(host),
+        },
+        Time::ZERO,
+    );
+}
+
+/// The addresses that the proxy may give a new client.
+fn offered(core: &Core, config: &Config) -> Vec<SocketAddr> {
+    let pool = &core.pools()[&config.services[0].id];
+    pool.targets
+        .iter()
+        .chain(&pool.fallback)
+        .map(|target| target.address)
+        .collect()
+}
+
+#[test]
+fn a_backup_gets_no_client_while_an_ejected_backend_before_it_is_up() {
+    let (config, mut core) = three_backends("", ", backup = true");
+    for host in [1, 2] {
+        eject(&mut core, host);
+        assert_eq!(offered(&core, &config), [address(host)]);
+        check(&mut core, host, false);
+        assert_eq!(offered(&core, &config), [address(host + 1)]);
+    }
+}
+
+#[test]
+fn with_first_an_ejected_backend_keeps_its_place() {
+    let (config, mut core) = three_backends("balance = 'first'", "");
+    eject(&mut core, 1);
+    assert_eq!(offered(&core, &config), [1, 2, 3].map(address));
+    check(&mut core, 1, false);
+    assert_eq!(offered(&core, &config), [2, 3].map(address));
+}
+
+#[test]
+fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it() {
+    for (option, closed) in [("keep", vec![]), ("close", vec![address(1)])] {
+        let (_config, _, mut core) = example::started(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+                 when_backend_down = '{option}'\n\
+                 [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\n\
+                 [[service.backend]]\nname = 'two'\naddress = '192.0.2.2:80'\n"
+        ));
+        for (index, host, success) in [(0, 1, false), (1, 2, true)] {
+            let backend = core.services()[0].backends()[index].id();
+            let address = Some(address(host));
+            core.handle(
+                Input::HealthChecked {
+                    backend,
+                    address,
+                    failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                },
+                Time::ZERO,
+            );
+        }
+        let pools = core.pools();
+        assert_eq!(
+            pools.into_values().next().map(|pool| pool.closed),
+            Some(closed),
+            "{option}"
+        );
+    }
+}
+
+#[test]
+fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
+    let (_config, _, mut core) = example::started(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'db'\nlisten = ['127.0.0.1:80']\n\
+             when_backend_returns = 'close'\ncheck = { rise = 1, fall = 1 }\n\
+             backend = [{ name = 'one', address = '192.0.2.1:80' }, \
+             { name = 'two', address = '192.0.2.2:80', backup = true }, \
+             { name = 'three', address = '192.0.2.3:80', backup = true }]",
+    );
+    for (host, success, closed) in [
+        (3, true, &[][..]),
+        (2, false, &[]),
+        (1, false, &[]),
+        (2, true, &[3]),
+        (1, true, &[2, 3]),
+        (1, false, &[3]),
+    ] {
+        let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+        core.handle(
+            Input::HealthChecked {
+                backend,
+                address: Some(address(host)),
+                failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+            },
+            Time::ZERO,
+        );
+        let found: Vec<_> = core
+            .pools()
+            .into_values()
+            .flat_map(|pool| pool.closed)
+            .collect();
+        assert_eq!(
+            found,
+            closed.iter().copied().map(address).collect::<Vec<_>>(),
+            "{host} {success}"
+        );
+    }
+}
+
+#[test]
+fn with_first_and_source_unchecked_backends_keep_their_places() {
+    for (balance, expected) in [
+        ("first", &[true, true, false][..]),
+        ("source", &[true, true, false]),
+        ("leastconn", &[false]),
+    ] {
+        let (_config, _, mut core) = example::started(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+                 balance = '{balance}'\nbackend = [{{ name = 'one', address = '192.0.2.1:80' }}, \
+                 {{ name = 'two', address = 'two.example:80' }}, {{ name = 'three', address = '192.0.2.3:80' }}]"
+        ));
+        let backend = core.services()[0].backends()[2].id();
+        let address = Some(address(3));
+        core.handle(
+            Input::HealthChecked {
+                backend,
+                address,
+                failure: None,
+            },
+            Time::ZERO,
+        );
+        let targets = core.pools().into_values().flat_map(|pool| pool.targets);
+        assert_eq!(
+            targets
+                .map(|target| target.is_unchecked)
+                .collect::<Vec<_>>(),
+            expected,
+            "{balance}"
+        );
+    }
+}
+
+#[test]
+fn backends_without_a_check_all_get_the_first_clients() {
+    let (config, _, mut core) = example::started(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             check = { type = 'none' }\n\
+             backend = [{ name = 'one', address = '192.0.2.1:80' }, { name = 'two', address = '192.0.2.2:80' }]",
+    );
+    let backend = core.services()[0].backends()[1].id();
+    let address = Some(address(2));
+    core.handle(
+        Input::HealthChecked {
+            backend,
+            address,
+            failure: None,
+        },
+        Time::ZERO,
+    );
+    assert_eq!(weights(&core, &config), [(1, 1), (2, 1)]);
+}
+
+#[test]
+fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
+    let (config, _, mut core) = example::started(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\nweight = 2\n\
+             [[service.backend]]\nname = 'many'\naddress = 'many.example:80'\n\
+             [[service.backend]]\nname = 'none'\naddress = '192.0.2.9:80'\nweight = 0\n",
+    );
+    let [one, many, none] = [0, 1, 2].map(|index| core.services()[0].backends()[index].id());
+    let mut check = |backend, host| {
+        let address = Some(address(host));
+        core.handle(
+            Input::HealthChecked {
+                backend,
+                address,
+                failure: None,
+            },
+            Time::ZERO,
+        );
+    };
+    check(one, 1);
+    check(none, 9);
+    assert_eq!(weights(&core, &config), [(1, 2)]);
+    let resolved = |host| ResolvedAddress {
+        priority: 0,
+        address: address(host),
+        share: 1,
+    };
+    let name = "many.example:80".into();
+    let addresses = vec![resolved(2), resolved(3), resolved(4)];
+    core.handle(
+        Input::Resolved {
+            failure: None,
+            backend: many,
+            name,
+            addresses,
+        },
+        Time::ZERO,
+    );
+    for host in [2, 3, 4] {
+        let address = Some(address(host));
+        core.handle(
+            Input::HealthChecked {
+                backend: many,
+                address,
+                failure: None,
+            },
+            Time::ZERO,
+        );
+    }
+    assert_eq!(
+        weights(&core, &config),
+        [(1, 240), (2, 40), (3, 40), (4, 40)]
+    );
+}
+
+#[test]
+fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
+    let (config, _, mut core) = example::started(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             check = { rise = 1, fall = 1, slow_start = '9s' }\n\
+             [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\n\
+             [[service.backend]]\nname = 'two'\naddress = '192.0.2.2:80'\n",
+    );
+    let [one, two] = [0, 1].map(|index| core.services()[0].backends()[index].id());
+    for (backend, host, success) in [
+        (one, 1, true),
+        (two, 2, true),
+        (two, 2, false),
+        (two, 2, true),
+    ] {
+        let address = Some(address(host));
+        core.handle(
+            Input::HealthChecked {
+                backend,
+                address,
+                failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+            },
+            Time::ZERO,
+        );
+    }
+    while core.poll_output().is_some() {}
+    let mut now = Time::ZERO;
+    let mut shares = vec![weights(&core, &config)];
+    while now < Time::ZERO + Duration::from_secs(9) {
+        now = core.next_deadline(now);
+        core.decide(now);
+        while let Some(output) = core.poll_output() {
+            if output == Output::PoolsChanged {
+                shares.push(weights(&core, &config));
+            }
+        }
+    }
+    assert_eq!((&shares[0], shares.len()), (&vec![(1, 240), (2, 24)], 10));
+    assert_eq!(shares[9], [(1, 1), (2, 1)]);
+}
