@@ -1,19 +1,52 @@
 //! `chinthe reload`: a node reads its configuration file again. `chinthe upgrade`: a new daemon
 //! does.
 
+use std::path::Path;
+
 use super::admin_target;
 use super::arguments::ChangeArguments;
 use super::output::print;
-use chinthe_config::ErrorReport;
+use crate::doctor;
+use chinthe_config::{self as config, Config, ErrorReport};
 use chinthe_report::admin::{self, Reloaded};
+use chinthe_report::status::Status;
 
 pub(super) fn run(node: &ChangeArguments, cluster: bool) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(node)?;
-    print(&summary(&admin::reload(
-        &target,
-        token.as_deref(),
-        cluster,
-    )?))
+    // With `--admin`, the node may be on another host.
+    let is_local = node.target.admin.is_none();
+    let before = is_local
+        .then(|| admin::fetch_status(&target).ok())
+        .flatten();
+    let reloaded = admin::reload(&target, token.as_deref(), cluster)?;
+    print(&summary(&reloaded))?;
+    match before {
+        Some((_, before)) => print(&firewall_findings(&node.target.config, &reloaded, &before)),
+        None => Ok(()),
+    }
+}
+
+/// What `doctor` finds for the ports and backends that a reload has added.
+fn firewall_findings(file: &Path, reloaded: &Reloaded, before: &Status) -> String {
+    // The daemon may have read another file.
+    let is_in_use =
+        |config: &Config| config::hex(&config::digest(config)).starts_with(&reloaded.config);
+    let config = config::load(file)
+        .ok()
+        .map(|(config, _)| config)
+        .filter(is_in_use);
+    let findings = config.and_then(|config| doctor::examine_additions(file, config, before).ok());
+    let mut text: String = findings
+        .iter()
+        .flatten()
+        .map(|finding| format!("{finding}\n"))
+        .collect();
+    if !text.is_empty() && !reloaded.others.is_empty() {
+        text.push_str(
+            "note: this is about this host; run `sudo chinthe doctor` on the other nodes, too\n",
+        );
+    }
+    text
 }
 
 pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorReport> {

@@ -462,6 +462,8 @@ settings! {
         "Serve the port at the virtual IPs only, and leave it to another program at all other addresses. That program may listen on 0.0.0.0. Default: true if a backend with the same port has the address or the name of a node.";
     SERVICE_PATH_CHECK: bool = "service.path_check", Kind::Flag, Default("true"), Reload,
         "Other nodes connect to the service as clients do: through each virtual IP, and at the backups' own addresses. A holder that they don't reach hands its virtual IP over. Set it to false if a firewall admits clients but not nodes.";
+    SERVICE_REPLIES: bool = "service.replies", Kind::Flag, Default("true"), Reload,
+        "Whether the backends reply to their clients. The status reports a backend that has sent nothing to the last 10 clients. Set it to false for a protocol without replies, such as syslog.";
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,

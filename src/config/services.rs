@@ -36,6 +36,8 @@ pub struct Service {
     pub keep_port: bool,
     /// Whether other nodes connect to it as clients do.
     pub path_check: bool,
+    /// Whether its backends send anything to their clients.
+    pub replies: bool,
     /// What clients speak.
     pub transport: Transport,
     /// Who forwards its connections.
@@ -142,6 +144,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         listeners: Vec::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
         path_check: section.get(key::SERVICE_PATH_CHECK),
+        replies: section.get(key::SERVICE_REPLIES),
         transport: section.get(key::SERVICE_PROTOCOL),
         forward: forward(section),
         balance: section.get(key::SERVICE_BALANCE),

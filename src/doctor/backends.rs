@@ -22,10 +22,9 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     .concat()
 }
 
-/// Tries the addresses until one accepts connections on the backend's port, and on that of its
-/// health check.
-fn connect(backend: &Backend) -> Result<(), String> {
-    let addresses: Vec<SocketAddr> = match &backend.address {
+/// The address of a backend, or those that its name has now.
+pub(super) fn addresses(backend: &Backend) -> Result<Vec<SocketAddr>, String> {
+    Ok(match &backend.address {
         Endpoint::Address(address) => vec![*address],
         Endpoint::Name(name, port) => resolve(name, *port)?,
         Endpoint::Service(name) => {
@@ -35,7 +34,13 @@ fn connect(backend: &Backend) -> Result<(), String> {
                 .filter_map(|(host, port)| resolve(host, *port).ok());
             addresses.flatten().collect()
         }
-    };
+    })
+}
+
+/// Tries the addresses until one accepts connections on the backend's port, and on that of its
+/// health check.
+fn connect(backend: &Backend) -> Result<(), String> {
+    let addresses = addresses(backend)?;
     let connect_to = |address: SocketAddr| {
         let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
         connected

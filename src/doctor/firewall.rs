@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-use super::{Case, Finding, in_parallel};
+use super::{Case, Finding, commands_hint, in_parallel};
 use chinthe_config::{Announce, Forward};
+use chinthe_report::status::Status;
 use chinthe_wire::{beacon, tunnel};
 
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
@@ -39,6 +40,11 @@ struct Firewall {
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
+    check_ports(case, &needed_ports(case))
+}
+
+/// Whether these ports are open.
+pub(super) fn check_ports(case: &Case, needed: &BTreeSet<(&'static str, u16)>) -> Vec<Finding> {
     if !rustix::process::geteuid().is_root() {
         return vec![Finding::skipped(
             "only root can read the firewall",
@@ -60,16 +66,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             )
         }
     };
-    let needed = needed_ports(case);
     firewalls
         .iter()
-        .map(|firewall| firewall.judge(&needed))
+        .map(|firewall| firewall.judge(needed))
         .collect()
 }
 
 /// The ports at which packets from other machines arrive. Those of `forward = "kernel"` pass the
 /// forward chain instead.
-fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
+pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
     let config = &case.config;
     let mut ports = BTreeSet::from([("udp", chinthe_peers::PORT)]);
     ports.extend(config.vips.iter().map(|vip| match vip.announce {
@@ -96,6 +101,17 @@ fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         ports.extend(public.map(|address| (protocol, address.port())));
     }
     ports
+}
+
+/// Whether a node with this status needs a port. The ports of the cluster itself count as needed.
+pub(super) fn was_needed(status: &Status, protocol: &str, port: u16) -> bool {
+    let proxied = status
+        .services
+        .iter()
+        .filter(|service| !service.is_forwarded);
+    let mut listen = proxied.flat_map(|service| &service.listen);
+    let is_of_cluster = [chinthe_peers::PORT, beacon::PORT, tunnel::PORT].contains(&port);
+    is_of_cluster || listen.any(|known| known.protocol == protocol && known.ports.contains(&port))
 }
 
 impl Firewall {
@@ -136,10 +152,7 @@ impl Firewall {
                 Some("# Add the same rules to /etc/nftables.conf, for the next boot.".into())
             }
         });
-        let hint = format!(
-            "to open the ports, run:\n           {}",
-            commands.join("\n           ")
-        );
+        let hint = commands_hint("to open the ports", &commands);
         if self.has_other_rules {
             return Finding::warning(
                 format!(

@@ -14,7 +14,7 @@
 //! | `vrrp` | VRRP routers such as keepalived that use the same addresses |
 //! | `backends` | whether the backends accept connections |
 //! | `kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
-//! | `forwarding` | whether the kernel forwards connections |
+//! | `forwarding` | whether the kernel and the firewall forward connections |
 //! | `daemon` | what a running daemon reports |
 //!
 //! Each module has a function that takes the [`Case`] and returns its findings. All of them run at
@@ -36,6 +36,7 @@ mod unit;
 mod vips;
 mod vrrp;
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -156,7 +157,47 @@ struct Case {
     peers: Vec<Peer>,
 }
 
+/// A hint with commands to copy, each on a line of its own.
+fn commands_hint(purpose: &str, commands: &[String]) -> String {
+    let lines = commands
+        .iter()
+        .map(|command| format!("\n           {command}"));
+    format!("{purpose}, run:{}", lines.collect::<String>())
+}
+
 impl Case {
+    /// Without the answers of the peers.
+    fn new(file: &Path, mut config: Config, node: Option<&str>) -> Result<Self, Failure> {
+        let defaults = find_defaults(&config);
+        set_defaults(&mut config, &defaults);
+        let identity = config::identify(&config, node, &HostWithLimit)?;
+        let unit = Unit::read()
+            .filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
+        let secret_file = match &unit {
+            Some(unit) => unit
+                .variable(config::SECRET_FILE_VARIABLE)
+                .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
+            None => config::secret_path(&config),
+        };
+        let mut case = Self {
+            file: file.to_owned(),
+            secret_file,
+            unit,
+            is_witness: config.cluster.witness.contains(&identity.name),
+            status: running_daemon(&config, &identity),
+            interfaces: config::interfaces::list(),
+            peers: Vec::new(),
+            config,
+            identity,
+        };
+        if case.is_witness {
+            case.config.services.clear();
+            case.config.vips.clear();
+            case.config.checks.clear();
+        }
+        Ok(case)
+    }
+
     /// The finding for a problem that a running daemon would report, too.
     fn finding(&self, problem: &Problem) -> Finding {
         problem.describe(&self.identity.name).into()
@@ -182,36 +223,10 @@ impl Case {
 /// to 5 s.
 pub(crate) fn examine(
     file: &Path,
-    mut config: Config,
+    config: Config,
     node: Option<&str>,
 ) -> Result<Vec<Finding>, Failure> {
-    let defaults = find_defaults(&config);
-    set_defaults(&mut config, &defaults);
-    let identity = config::identify(&config, node, &HostWithLimit)?;
-    let unit = Unit::read()
-        .filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
-    let secret_file = match &unit {
-        Some(unit) => unit
-            .variable(config::SECRET_FILE_VARIABLE)
-            .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
-        None => config::secret_path(&config),
-    };
-    let mut case = Case {
-        file: file.to_owned(),
-        secret_file,
-        unit,
-        is_witness: config.cluster.witness.contains(&identity.name),
-        status: running_daemon(&config, &identity),
-        interfaces: config::interfaces::list(),
-        peers: Vec::new(),
-        config,
-        identity,
-    };
-    if case.is_witness {
-        case.config.services.clear();
-        case.config.vips.clear();
-        case.config.checks.clear();
-    }
+    let mut case = Case::new(file, config, node)?;
     let secret = config::read_secret(&case.secret_file);
     case.peers = peers::contact(&case, secret.as_ref().ok());
     let checks: [fn(&Case) -> Vec<Finding>; 14] = [
@@ -231,6 +246,41 @@ pub(crate) fn examine(
         daemon::check,
     ];
     Ok(in_parallel(checks, |check| check(&case)).concat())
+}
+
+/// The errors and warnings about this host's firewall, for the ports and the forwarded backends that
+/// `config` has and the status from `before` a reload has not.
+pub(crate) fn examine_additions(
+    file: &Path,
+    config: Config,
+    before: &Status,
+) -> Result<Vec<Finding>, Failure> {
+    let case = Case::new(file, config, Some(&before.node))?;
+    let mut ports = firewall::needed_ports(&case);
+    ports.retain(|(protocol, port)| !firewall::was_needed(before, protocol, *port));
+    let is_added = |service: &&config::Service| {
+        let known = before
+            .services
+            .iter()
+            .find(|known| known.name == service.name && known.is_forwarded);
+        let addresses: BTreeSet<_> = known
+            .iter()
+            .flat_map(|known| &known.backends)
+            .map(|backend| &backend.address)
+            .collect();
+        let has_new_backend = service
+            .backends
+            .iter()
+            .any(|backend| !addresses.contains(&backend.address.to_string()));
+        service.forward == config::Forward::Kernel && has_new_backend
+    };
+    let forwarded: Vec<_> = case.config.services.iter().filter(is_added).collect();
+    let mut findings = forwarding::check_firewall(&case, &forwarded);
+    if !ports.is_empty() {
+        findings.extend(firewall::check_ports(&case, &ports));
+    }
+    findings.retain(|finding| finding.level >= Level::Warning);
+    Ok(findings)
 }
 
 /// Gives each item its own thread, because most checks wait for the network. The results are in the

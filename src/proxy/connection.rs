@@ -11,7 +11,7 @@ use super::backend_selection::BackendSelection;
 use super::connect_attempt::{self, ConnectAttempt, Connected, StartError};
 use super::connection_record::{ConnectionRecord, End, Served};
 use super::connection_table::EventSource;
-use super::ending::{Ending, Exchange};
+use super::ending::{Ending, Exchange, Reply};
 use super::listing::OpenConnection;
 use super::relay::Relay;
 use super::service_table::ServiceIndex;
@@ -52,6 +52,7 @@ pub(super) struct Connection {
     /// Whether TCP keepalive is switched on for both sides.
     has_keepalive: bool,
     exchange: Exchange,
+    reply: Reply,
 }
 
 #[derive(Debug)]
@@ -192,6 +193,7 @@ impl Connection {
             is_queued: false,
             has_keepalive: false,
             exchange: Exchange::Silent,
+            reply: Reply::NotAsked,
         };
         if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
             connection.close(end, context);
@@ -513,7 +515,7 @@ impl Connection {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
-                relay.close(self.client, ending);
+                relay.close(self.client, ending, self.reply);
             }
         }
     }
@@ -806,6 +808,7 @@ impl Connection {
                 self.exchange = Exchange::Requested;
             }
         }
+        self.reply = self.reply.after(bytes);
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);
         if let Some(record) = &mut self.record {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::backend_selection::Load;
+use super::ending::Reply;
 use super::service_table::ServiceIndex;
 use super::{ConnectFailure, Counts, Ending, Proxy, Rejection, ServicePlan};
 use chinthe_core::{BackendId, ServiceId};
@@ -65,6 +66,14 @@ pub struct ServiceCounters {
     pub first_byte: Histogram,
 }
 
+impl ServiceCounters {
+    /// Clients that this node has closed without a backend. Those that left by themselves don't
+    /// count.
+    pub fn turned_away(&self) -> u64 {
+        self.rejected.iter().sum::<u64>() - self.rejected[Rejection::ClientGone as usize]
+    }
+}
+
 /// Counters of one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -81,6 +90,8 @@ pub struct BackendCounters {
     /// TCP connections that have ended.
     #[serde(rename = "ends")]
     pub endings: Counts<Ending, { Ending::VARIANTS.len() }>,
+    /// TCP connections that have sent the backend something, and have ended without a byte from it.
+    pub unanswered: u64,
     /// TCP connections on which the backend has sent a first byte.
     pub replies: u64,
     /// The sum of the times until these bytes. See [`ServiceCounters::first_byte`].
@@ -88,13 +99,9 @@ pub struct BackendCounters {
 }
 
 impl BackendCounters {
-    /// Connections that the backend has reset, or has left without a reply.
-    pub fn failed(&self) -> u64 {
-        let failures = [Ending::BackendReset, Ending::ReplyTimeout, Ending::NoReply];
-        failures
-            .iter()
-            .map(|ending| self.endings[*ending as usize])
-            .sum()
+    /// Connections that the backend has reset.
+    pub fn resets(&self) -> u64 {
+        self.endings[Ending::BackendReset as usize]
     }
 
     /// The mean time to the backend's first byte. `None` before its first reply.
@@ -272,6 +279,7 @@ pub(super) struct WorkerBackendCounters {
     pub(super) received: Count,
     pub(super) sent: Count,
     endings: [Count; Ending::VARIANTS.len()],
+    unanswered: Count,
     replies: Count,
     reply_nanoseconds: Count,
 }
@@ -401,8 +409,9 @@ impl WorkerBackendCounters {
         self.connect_failures[failure as usize].add(1);
     }
 
-    pub(super) fn count_ending(&self, ending: Ending) {
+    pub(super) fn count_ending(&self, ending: Ending, reply: Reply) {
         self.endings[ending as usize].add(1);
+        self.unanswered.add((reply == Reply::Awaited).into());
     }
 
     pub(super) fn count_first_byte(&self, waited: Duration) {
@@ -412,6 +421,7 @@ impl WorkerBackendCounters {
 
     fn add_to(&self, sum: &mut BackendCounters) {
         add_all(&mut sum.endings, &self.endings);
+        sum.unanswered += self.unanswered.get();
         sum.replies += self.replies.get();
         sum.reply_microseconds += self.reply_nanoseconds.get() / 1000;
         sum.connections += self.connections.get();

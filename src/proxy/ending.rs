@@ -5,6 +5,7 @@ use std::time::Duration;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::connection_record::End;
+use super::counters::Bytes;
 
 /// A client that closes after this time without a reply has given up. One that expects no reply
 /// closes at once.
@@ -30,6 +31,29 @@ pub enum Ending {
     NoReply,
     /// This node has closed it, for example because the backend went down or the VIP has moved.
     Cut,
+}
+
+/// Whether a backend has sent a byte on a connection. Unlike an [`Ending`], this depends neither on
+/// the time nor on which side has closed first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reply {
+    /// No side has sent a byte.
+    NotAsked,
+    /// Only the client has sent bytes.
+    Awaited,
+    /// The backend has sent bytes.
+    Received,
+}
+
+impl Reply {
+    /// The state after these bytes were relayed.
+    pub(super) fn after(self, bytes: Bytes) -> Self {
+        match self {
+            _ if bytes.sent > 0 => Self::Received,
+            Self::NotAsked if bytes.received > 0 => Self::Awaited,
+            _ => self,
+        }
+    }
 }
 
 /// How far client and backend have come. This decides what the end of their connection means.

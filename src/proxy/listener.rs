@@ -123,7 +123,12 @@ pub(super) fn max_connections(
         );
     }
     let connections = configured.unwrap_or(possible);
-    tracing::info!(workers, connections, descriptors, "proxy");
+    tracing::info!(
+        workers,
+        connections,
+        descriptors,
+        "The proxy has {workers} workers, and room for {connections} connections."
+    );
     connections
 }
 

@@ -7,6 +7,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use mio::Waker;
+use serde::{Deserialize, Serialize};
 
 use super::Bytes;
 use super::connection_table::ConnectionTable;
@@ -18,7 +19,7 @@ use chinthe_core::{BackendId, ServiceId};
 const SLOTS_PER_STEP: usize = 64;
 
 /// An open TCP connection of a client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenConnection {
     /// The service that has accepted it.
     pub service: ServiceId,

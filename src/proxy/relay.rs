@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::connection::Outcome;
 use super::connection_record::End;
 use super::counters::{Bytes, TargetCounters};
-use super::ending::Ending;
+use super::ending::{Ending, Reply};
 use super::flow::{Flow, Progress};
 use super::side::Side;
 use super::worker_context::WorkerContext;
@@ -165,8 +165,8 @@ impl Relay {
     }
 
     /// Closes both sides. A reset is passed on.
-    pub(super) fn close(self, client: Side, ending: Ending) {
-        self.counters.backend.count_ending(ending);
+    pub(super) fn close(self, client: Side, ending: Ending, reply: Reply) {
+        self.counters.backend.count_ending(ending, reply);
         self.counters.backend.active.subtract_one();
         self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {

@@ -36,7 +36,7 @@ use crate::model::{
 use crate::node::{Context, NodeState};
 use crate::paths;
 use crate::policy::{self, Contribution, group, placement};
-use crate::services::{Backend, CheckResult, Health, Pools, Service};
+use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
 /// The state of one node.
@@ -832,6 +832,13 @@ impl Core {
         services
             .map(|(settings, service)| (settings.id, service.pool(settings)))
             .collect()
+    }
+
+    /// The backends that get the new clients of one service.
+    pub fn pool(&self, id: ServiceId) -> Option<Pool> {
+        let mut services = self.node.configured_services();
+        let (settings, service) = services.find(|(settings, _)| settings.id == id)?;
+        Some(service.pool(settings))
     }
 
     /// A service.

@@ -3,7 +3,7 @@
 //! This is the rule that a database has one writer: clients go to one *group* of backends at a time,
 //! and to a backup only while no earlier backend counts as up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::{Backend, Endpoint, Service};
@@ -39,6 +39,21 @@ pub struct Pool {
     /// Open connections are also closed when their address leaves `alive`. After a reload or a
     /// lookup has removed an address, no health check would notice that it is down.
     pub closes_lost: bool,
+}
+
+impl Pool {
+    /// The backends that a new client may be sent to. With `first`, those after a backend without a
+    /// limit get none.
+    pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
+        let mut in_use = BTreeSet::new();
+        for target in self.targets.iter().chain(&self.fallback) {
+            in_use.insert(target.backend);
+            if self.balance.waits_for_verdict() && target.max_connections.is_none() {
+                break;
+            }
+        }
+        in_use
+    }
 }
 
 /// An address of a backend that may receive new connections.

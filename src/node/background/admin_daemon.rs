@@ -10,7 +10,7 @@ use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
-use crate::upgrade::{Reason, Requester};
+use crate::upgrade::{Reason, Requester, read_list};
 use chinthe_core::Core;
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
@@ -19,7 +19,7 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
     RequestCounts,
 };
-use chinthe_report::status::{Connection, ConnectionList, Status, Summary};
+use chinthe_report::status::{Connection, ConnectionList, Service, Status, Summary};
 use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
 use chinthe_wire::service_id;
 
@@ -89,10 +89,22 @@ impl Daemon for AdminDaemon {
         else {
             return result;
         };
-        let open = proxy.list_connections(service.as_deref().map(service_id));
-        tokio::task::spawn_blocking(move || {
-            let open = std::iter::from_fn(move || open.recv_timeout(WORKER_TIMEOUT).ok());
-            let _ = answer.send(connection_list(open, &snapshot.core));
+        let id = service.as_deref().map(service_id);
+        let own = proxy.list_connections(id);
+        let old = self
+            .driver
+            .ask(|answer| Notification::ListOldConnections(id, answer));
+        let mut services = self.observer.status(&snapshot).services;
+        services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
+        tokio::spawn(async move {
+            // A control loop that hangs doesn't answer.
+            let old = tokio::time::timeout(WORKER_TIMEOUT, old).await;
+            let old = old.into_iter().flatten().flatten();
+            tokio::task::spawn_blocking(move || {
+                let own = std::iter::from_fn(move || own.recv_timeout(WORKER_TIMEOUT).ok());
+                let open = own.chain(old.flat_map(|socket| read_list(socket, WORKER_TIMEOUT)));
+                let _ = answer.send(connection_list(open, &snapshot.core, &services));
+            });
         });
         result
     }
@@ -180,7 +192,11 @@ impl Daemon for AdminDaemon {
 }
 
 /// The first connections, with the names of their services and backends.
-fn connection_list(mut open: impl Iterator<Item = OpenConnection>, core: &Core) -> ConnectionList {
+fn connection_list(
+    mut open: impl Iterator<Item = OpenConnection>,
+    core: &Core,
+    services: &[Service],
+) -> ConnectionList {
     let connections = open
         .by_ref()
         .take(ConnectionList::MAX)
@@ -201,8 +217,13 @@ fn connection_list(mut open: impl Iterator<Item = OpenConnection>, core: &Core) 
     let mut connections: Vec<_> = connections.collect();
     connections.sort_by_key(|connection| std::cmp::Reverse(connection.age_ms));
     let truncated = connections.len() == ConnectionList::MAX && open.next().is_some();
+    let not_relayed = services.iter().filter(|service| !service.is_relayed);
     ConnectionList {
         connections,
         truncated,
+        not_relayed: not_relayed.map(|service| service.connections_active).sum(),
+        elsewhere: services.iter().fold(0, |sum, service| {
+            service.connections_elsewhere.saturating_add(sum)
+        }),
     }
 }

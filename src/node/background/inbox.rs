@@ -4,6 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -15,6 +16,7 @@ use crate::background::reload::{Checked, Current};
 use crate::cluster::reload_messages::View;
 use crate::upgrade::{Reason, Requester};
 use chinthe_config::ErrorReport;
+use chinthe_core::ServiceId;
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
@@ -66,6 +68,8 @@ pub(crate) enum Notification {
     ViewCluster(oneshot::Sender<View>),
     /// An operator moves a VIP from keepalived, or back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
+    /// A list of connections needs those of the old daemons, for one service or for all.
+    ListOldConnections(Option<ServiceId>, oneshot::Sender<Vec<UnixStream>>),
     /// A request needs a new snapshot. The answer follows its publication.
     Refresh(oneshot::Sender<()>),
     /// SIGTERM or SIGINT.

@@ -9,6 +9,7 @@
 //! | `h` | health views: one letter for each backend; the services in the order of their ids |
 //! | `num` | the number in the file of each check, if it has one |
 //! | `sec` | the ids of the accepted secrets |
+//! | `t0` | when the cluster started |
 //! | `pb/N` | a [`Problem`] that only this node may see |
 //! | `rl` | this node's request in a reload of all nodes |
 //! | `rl/NAME` | its answer to the request of another node |
@@ -44,6 +45,7 @@ const CHECKS: &str = "chk";
 const HEALTH: &str = "h";
 const NUMBERS: &str = "num";
 const SECRETS: &str = "sec";
+const CLUSTER_START: &str = "t0";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
@@ -132,6 +134,16 @@ pub(crate) fn node_values(
     let overrides = core.overrides().iter().collect::<Vec<_>>();
     values.extend(write_slots(OVERRIDE, overrides.len(), overrides));
     values
+}
+
+/// The value with the time of the cluster's start, in milliseconds since the epoch.
+pub(crate) fn cluster_start_value(started: u64) -> (String, String) {
+    (CLUSTER_START.into(), write(&started))
+}
+
+/// The time in another node's [`cluster_start_value`].
+pub(crate) fn cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
+    read(values, CLUSTER_START)
 }
 
 /// A value as JSON. Gossip accepts only ASCII, so other characters are replaced.

@@ -27,6 +27,9 @@ pub(crate) struct ClusterState {
     /// The verdicts that the core has received, as in [`gossip_keys::health_views`].
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
     pub(crate) others: MemberValues,
+    /// When the first node started since all nodes were last stopped, in milliseconds since the epoch.
+    /// Each node publishes the earliest time that it knows, so all have the same one.
+    pub(crate) started: u64,
     is_synced: bool,
     scrape_targets: ScrapeTargets,
     pub(crate) expected_nodes: ExpectedNodes,
@@ -58,6 +61,14 @@ pub(crate) struct Changes {
 }
 
 impl ClusterState {
+    /// The state of a node that knows no other one yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            started: gossip_keys::wall_clock(),
+            ..Self::default()
+        }
+    }
+
     /// The address of each node's admin server as text, by name. This node always stays listed.
     pub(crate) fn scrape_targets(&self, node: &Node) -> BTreeMap<String, String> {
         let mut targets = self
@@ -101,6 +112,9 @@ impl ClusterState {
             changes
                 .inputs
                 .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
+            if let Some(started) = gossip_keys::cluster_start(&entry.values) {
+                self.started = self.started.min(started);
+            }
             if entry.has_left() {
                 changes.left.push(entry.address.ip());
                 continue;

@@ -373,6 +373,17 @@ impl Driver {
         for report in self.services.forwarding.receive(clock::now()) {
             match report {
                 ForwarderReport::Heartbeat => {}
+                ForwarderReport::Firewall(chains) => {
+                    let Node {
+                        config, identity, ..
+                    } = &self.node;
+                    self.services.forwarding.set_firewall(
+                        chains,
+                        &self.core,
+                        config,
+                        &identity.name,
+                    );
+                }
                 ForwarderReport::Send { to, message } => {
                     self.network.peers.send_connections(to, &message);
                     self.report.count_messages(Channel::Connections, "out", 1);
@@ -478,6 +489,10 @@ impl Driver {
                         clock::now(),
                     );
                     self.handle_all(inputs);
+                }
+                Notification::ListOldConnections(service, answer) => {
+                    // Fails if the client has closed its connection.
+                    let _ = answer.send(self.services.old_daemons.request_lists(service));
                 }
                 Notification::Refresh(answer) => self.report.status.request(Some(answer)),
                 Notification::Terminate => self.begin_stop(None),

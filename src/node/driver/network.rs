@@ -58,7 +58,7 @@ pub(crate) struct Network {
     has_other_seeds: bool,
     /// The core's revision in the values of gossip. `None` after a change that the revision doesn't
     /// count.
-    published_revision: Option<u64>,
+    published_revision: Option<(u64, u64)>,
     may_publish_at: Time,
 }
 
@@ -88,7 +88,7 @@ impl Network {
         Self {
             peers,
             gossip,
-            cluster: ClusterState::default(),
+            cluster: ClusterState::new(),
             seed_names: watch::Sender::new(seed_names(&node.config)),
             reload_requests: watch::Sender::default(),
             has_other_peers: true,
@@ -257,6 +257,7 @@ impl Network {
             gossip::Report::Directory(directory) => {
                 let changes =
                     with_clocks(core, |clocks| self.cluster.update(directory, node, clocks));
+                report.failovers.cluster_started = self.cluster.started;
                 return Ok(self.apply(changes));
             }
             gossip::Report::NameTaken { address, younger } => {
@@ -355,16 +356,15 @@ impl Network {
     /// Passes this node's values to gossip if they may have changed. Gossip sends only those that
     /// have.
     pub(super) fn publish(&mut self, core: &Core, node: &Node, secrets: &Keyring, now: Time) {
-        if now >= self.may_publish_at
-            && self.published_revision.replace(core.revision()) != Some(core.revision())
+        let revision = (core.revision(), self.cluster.started);
+        if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
             let values = gossip_keys::node_values(core, node, own_address(node));
-            self.gossip.publish(
-                values
-                    .into_iter()
-                    .chain([gossip_keys::secret_value(&secrets.ids())]),
-            );
+            self.gossip.publish(values.into_iter().chain([
+                gossip_keys::secret_value(&secrets.ids()),
+                gossip_keys::cluster_start_value(self.cluster.started),
+            ]));
         }
     }
 

@@ -32,6 +32,8 @@ const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 /// The takeovers of all VIPs, as this node sees them.
 pub(crate) struct FailoverReport {
     cluster: String,
+    /// See [`ClusterState::started`](crate::cluster::state::ClusterState::started).
+    pub(crate) cluster_started: u64,
     node: Identity,
     vips: BTreeMap<VipId, Timeline>,
     /// `None` if no collector for traces is configured.
@@ -115,6 +117,7 @@ impl FailoverReport {
     pub(crate) fn new(config: &Config, node: &Identity, tracing: Option<Tracing>) -> Self {
         Self {
             cluster: config.cluster.name.clone(),
+            cluster_started: 0,
             node: node.clone(),
             vips: config
                 .vips
@@ -164,7 +167,12 @@ impl FailoverReport {
         let Some(vip) = self.vips.get_mut(&transition.vip) else {
             return;
         };
-        let trace = FailoverTrace::of(&self.cluster, &vip.name, transition.term);
+        let trace = FailoverTrace::of(
+            &self.cluster,
+            self.cluster_started,
+            &vip.name,
+            transition.term,
+        );
         metrics.transition(&vip.name, &transition, trace);
         vip.state_since = Timestamp::now();
         Event::of_transition(&vip.name, &transition).emit();
@@ -182,6 +190,7 @@ impl FailoverReport {
                 // The release belongs to the trace of the next takeover, whose term is one higher.
                 let term = transition.term.saturating_add(1);
                 let takeover = Takeover {
+                    cluster_started: self.cluster_started,
                     vip: &vip.name,
                     term,
                     from: Some(&self.node.name),
@@ -218,7 +227,7 @@ impl FailoverReport {
         };
         let term = transition.term;
         let announce = now.since(at);
-        let trace = FailoverTrace::of(&self.cluster, &timeline.name, term);
+        let trace = FailoverTrace::of(&self.cluster, self.cluster_started, &timeline.name, term);
         let total = phases.detect + phases.elect + phases.assign + announce;
         metrics.failover_phase(&timeline.name, "announce", announce, trace);
         metrics.failover_phase(&timeline.name, "total", total, trace);
@@ -233,6 +242,7 @@ impl FailoverReport {
         if let Some(tracing) = &self.tracing {
             let from = old_holder.map(|id| member_name(core, &self.node, id));
             let takeover = Takeover {
+                cluster_started: self.cluster_started,
                 vip: &timeline.name,
                 term,
                 from: from.as_deref(),
@@ -270,7 +280,7 @@ impl FailoverReport {
             let from = moved.old_holder.map(name);
             let to = name(holder);
             let (vip, term, from) = (vip.name(), vip.term(), from.as_deref());
-            let trace_id = &FailoverTrace::of(&self.cluster, vip, term)
+            let trace_id = &FailoverTrace::of(&self.cluster, self.cluster_started, vip, term)
                 .trace
                 .to_string();
             Event::VipMoved {
@@ -291,6 +301,7 @@ impl FailoverReport {
                 };
                 tracing.observe(
                     &Takeover {
+                        cluster_started: self.cluster_started,
                         vip,
                         term,
                         from,
@@ -330,6 +341,7 @@ impl FailoverReport {
                 let has_client = accepted_connections(proxy) > connections;
                 if has_client {
                     let takeover = Takeover {
+                        cluster_started: self.cluster_started,
                         vip: name,
                         term,
                         from: None,

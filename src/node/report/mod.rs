@@ -5,6 +5,7 @@ mod explanation;
 pub(crate) mod failovers;
 pub(crate) mod incidents;
 pub(crate) mod observer;
+mod outages;
 mod problem_watch;
 mod problems;
 pub(crate) mod publisher;
@@ -145,6 +146,8 @@ impl Reporter {
         is_stopping: bool,
     ) {
         let now = clock::now();
+        // A node that is alone gets no gossip.
+        self.failovers.cluster_started = cluster.started;
         let advertised = core
             .members()
             .alive_or_suspect(now)
@@ -465,6 +468,7 @@ impl Reporter {
         if backend.admin() == AdminState::Maint {
             return;
         }
+        self.incidents.record_failed_connect(id, clock::now());
         if let Some(more) = self.throttle.admit(("connect", reason), clock::now()) {
             let service = service.name();
             let backend = backend.name();

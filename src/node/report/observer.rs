@@ -3,7 +3,7 @@
 //! The problems are also searched without a request, because they go to the log, to systemd and to
 //! the other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -69,8 +69,7 @@ impl Observer {
     pub(crate) fn status(&self, snapshot: &Snapshot) -> Status {
         let counters = self.counters();
         let own = self.own_problems(snapshot, &counters);
-        let now = clock::now();
-        snapshot.status(&counters, all_problems(snapshot, &own, now), now)
+        snapshot.status(&counters, &own, clock::now())
     }
 
     pub(crate) fn summary(&self, snapshot: &Snapshot) -> Summary {
@@ -84,6 +83,11 @@ impl Observer {
         history
             .traffic
             .update(&snapshot.node.config, counters, snapshot.now);
+        history.traffic.forget_unused(
+            &snapshot.core,
+            &snapshot.node.config,
+            &snapshot.node.identity.name,
+        );
         history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
         let mut found =
             Vec::from_iter((!history.knows_cluster).then_some(Problem::NodeStarting {}));
@@ -99,7 +103,7 @@ impl Observer {
         publish: impl Fn(Vec<(String, String)>),
     ) {
         let mut snapshots = self.snapshots.clone();
-        let mut logged = BTreeSet::new();
+        let mut logged = BTreeMap::new();
         let mut connections = OwnConnections::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
@@ -112,7 +116,7 @@ impl Observer {
                     snapshot.now,
                 )));
                 if !snapshot.is_stopping {
-                    logged = log_new(&own, &snapshot.node.identity.name, &logged);
+                    logged = log_changes(&own, &snapshot.node.identity.name, logged);
                 }
                 let values: Vec<_> = gossip_keys::problem_values(&own)
                     .chain(connections.values(&counters, snapshot.now))
@@ -136,27 +140,45 @@ pub(super) fn all_problems(snapshot: &Snapshot, own: &[Problem], now: Time) -> V
     hang.into_iter().chain(merge(node, own, &others)).collect()
 }
 
-/// Logs each problem that is not among those `before`, with its hint. Returns the kinds and
-/// subjects of all.
-fn log_new(
-    problems: &[Problem],
-    node: &str,
-    before: &BTreeSet<(ProblemKind, String)>,
-) -> BTreeSet<(ProblemKind, String)> {
-    let mut present = BTreeSet::new();
-    for ProblemText {
-        kind,
-        subject,
-        message,
-        hint,
-        ..
-    } in problems.iter().map(|problem| problem.describe(node))
-    {
+/// The messages of problems, by their kinds and subjects.
+type Messages = BTreeMap<(ProblemKind, String), String>;
+
+/// Logs each problem that has begun since `before` with its hint, and each one that has ended.
+/// Returns the present ones.
+fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
+    // The log has an event for the beginning and for the end of these kinds.
+    let has_events = |kind| {
+        matches!(
+            kind,
+            ProblemKind::NodeStarting
+                | ProblemKind::BackendDown
+                | ProblemKind::CheckFails
+                | ProblemKind::MemberLost
+        )
+    };
+    let mut present = Messages::new();
+    for problem in problems {
+        let kind = problem.kind();
+        if !kind.degrades() || has_events(kind) {
+            continue;
+        }
+        let ProblemText {
+            subject,
+            message,
+            hint,
+            ..
+        } = problem.describe(node);
         let key = (kind, subject);
-        if kind.degrades() && kind != ProblemKind::NodeStarting && !before.contains(&key) {
+        if before.remove(&key).is_none() && !present.contains_key(&key) {
             tracing::warn!(problem = kind.as_str(), hint, "{message}");
         }
-        present.insert(key);
+        present.insert(key, message);
+    }
+    for ((kind, _), message) in before {
+        tracing::info!(
+            resolved = kind.as_str(),
+            "This problem has ended: {message}"
+        );
     }
     present
 }

@@ -432,7 +432,7 @@ impl Search<'_> {
             return;
         }
 
-        // With the default options, a silent backend is down only after 8 s. If it is the last one,
+        // With the default options, a backend on a dead machine is down only after 8 s. If it is the last one,
         // its clients can't wait for that.
         let is_served = service.backends().iter().any(|backend| {
             (backend.is_usable() || !backend.last_resorts().is_empty())
@@ -474,14 +474,34 @@ impl Search<'_> {
             });
         }
 
-        // The backends of some protocols, such as syslog, never reply.
-        let has_replies = counted.is_some_and(|counted| counted.bytes.sent > 0);
-        for backend in service.backends().iter().filter(|_| has_replies) {
-            if backend.is_usable() && self.traffic.failing_backends.contains(backend.id()) {
-                self.found.push(Problem::ConnectionsFail {
-                    backend: (service, backend).into(),
-                });
-            }
+        self.in_replies(service);
+    }
+
+    /// Finds the silent backends of a service, and whether it has others.
+    fn in_replies(&mut self, service: &Service) {
+        let is_silent = |backend: &&Backend| self.traffic.is_silent(backend.id());
+        let silent: Vec<_> = service.backends().iter().filter(is_silent).collect();
+        if silent.is_empty() {
+            return;
+        }
+        let in_use = self
+            .snapshot
+            .core
+            .pool(service.id())
+            .unwrap_or_default()
+            .backends_in_use();
+        if in_use
+            .iter()
+            .all(|backend| self.traffic.is_silent(*backend))
+        {
+            self.found.push(Problem::ServiceSilent {
+                service: service.name().into(),
+            });
+        }
+        for backend in silent {
+            self.found.push(Problem::BackendSilent {
+                backend: (service, backend).into(),
+            });
         }
     }
 
@@ -551,7 +571,14 @@ impl Search<'_> {
             _ if backend.is_drained_by_agent() => Unusable::DrainedByCheck,
             _ if backend.last_checks_failed() => Unusable::FailedCheck,
             _ if self.traffic.full_backends.contains_key(&backend.id()) => Unusable::Full,
-            _ => Unusable::Refuses,
+            _ if self
+                .snapshot
+                .incidents
+                .has_refused(backend.id(), self.snapshot.now) =>
+            {
+                Unusable::Refuses
+            }
+            _ => Unusable::NotTried,
         }
     }
 }

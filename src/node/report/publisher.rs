@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 use crate::report::snapshot::Snapshot;
-use chinthe_core::{Core, MemberState, Time};
+use chinthe_core::{Core, Incarnation, MemberId, MemberState, Time};
 use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older. So its age shows a control loop that hangs, and problems
@@ -27,6 +27,8 @@ pub(crate) struct StatusPublisher {
     was_ready: bool,
     /// The last state of every member that this node has ever seen, by name.
     members: BTreeMap<String, MemberState>,
+    /// The daemon that each member had when it was last seen.
+    incarnations: BTreeMap<MemberId, Incarnation>,
 }
 
 impl StatusPublisher {
@@ -79,9 +81,17 @@ impl StatusPublisher {
     }
 
     pub(crate) fn report_members(&mut self, core: &Core, metrics: &Metrics, now: Time) {
-        for (_, member) in core.members().iter() {
+        for (id, member) in core.members().iter() {
             let name = member.name();
             let state = member.state(now);
+            let before = self.incarnations.insert(id, member.incarnation());
+            let was_present = self
+                .members
+                .get(name)
+                .is_some_and(|state| *state <= MemberState::Suspect);
+            if was_present && before.is_some_and(|before| before != member.incarnation()) {
+                Event::MemberRestarted { member: name }.emit();
+            }
             if self.members.get(name) == Some(&state) {
                 continue;
             }

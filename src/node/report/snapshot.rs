@@ -9,6 +9,8 @@ use crate::cluster::connections::Connections;
 use crate::cluster::state::ClusterState;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
+use crate::report::observer::all_problems;
+use crate::report::outages;
 use crate::services::paths;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
@@ -59,13 +61,8 @@ pub(crate) struct VipFacts {
 }
 
 impl Snapshot {
-    /// The status with the proxy's `counters`, and the `problems` that were found in this snapshot.
-    pub(crate) fn status(
-        &self,
-        counters: &Counters,
-        problems: Vec<ProblemText>,
-        now: Time,
-    ) -> Status {
+    /// The status with the proxy's `counters`, and the problems that this node has found in this snapshot.
+    pub(crate) fn status(&self, counters: &Counters, own: &[Problem], now: Time) -> Status {
         let config = &self.node.config;
         let cluster = &config.cluster;
         let overrides = overrides(&self.core, &self.node.identity, self.now);
@@ -76,6 +73,7 @@ impl Snapshot {
         } else {
             cluster.nodes.len().max(cluster.seeds.len())
         };
+        let vips: Vec<_> = config.vips.iter().filter_map(|vip| self.vip(vip)).collect();
         Status {
             cluster: cluster.name.clone(),
             node: self.node.identity.name.clone(),
@@ -88,8 +86,8 @@ impl Snapshot {
             .into(),
             majority: self.majority(),
             members: self.members(),
-            vips: config.vips.iter().filter_map(|vip| self.vip(vip)).collect(),
-            services: self.services(counters),
+            services: self.services(counters, &vips, own),
+            vips,
             checks: config
                 .checks
                 .iter()
@@ -101,7 +99,7 @@ impl Snapshot {
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
-            problems,
+            problems: all_problems(self, own, now),
             age_ms: now.since(self.now).as_millis() as u64,
             forwarding: self.forwarding.clone(),
             conditions: self.conditions(),
@@ -359,8 +357,14 @@ impl Snapshot {
         });
         let holder = core.holder(election.id(), now);
         // Each node derives the same trace from the term.
-        let trace = holder
-            .map(|_| FailoverTrace::of(&self.node.config.cluster.name, &vip.name, election.term()));
+        let trace = holder.map(|_| {
+            FailoverTrace::of(
+                &self.node.config.cluster.name,
+                self.cluster.started,
+                &vip.name,
+                election.term(),
+            )
+        });
         let serving = election.serving_nodes();
         let percent = (100.0 / serving.len() as f64).round() as u8;
         let own_path_checks = paths::results(core, vip.id)
@@ -444,10 +448,26 @@ impl Snapshot {
         tracks.collect()
     }
 
-    fn services(&self, counters: &Counters) -> Vec<status::Service> {
+    fn services(
+        &self,
+        counters: &Counters,
+        vips: &[status::Vip],
+        own: &[Problem],
+    ) -> Vec<status::Service> {
+        let config = &self.node.config;
         let others = self.cluster.connections(&self.core, self.now);
-        let services = self.node.config.services.iter();
-        let enabled = services.filter_map(|service| self.service(service, counters, &others));
+        let mut problems = self.cluster.problems(&self.core, self.now);
+        problems.extend(
+            own.iter()
+                .map(|problem| (&*self.node.identity.name, problem)),
+        );
+        let own: BTreeSet<_> = own.iter().collect();
+        let enabled = config.services.iter().filter_map(|service| {
+            Some(status::Service {
+                outage: outages::of_service(service, config, vips, &problems),
+                ..self.service(service, counters, &others, &own)?
+            })
+        });
         let disabled = self
             .node
             .config
@@ -466,11 +486,12 @@ impl Snapshot {
         service: &config::Service,
         counters: &Counters,
         others: &Connections,
+        own: &BTreeSet<&Problem>,
     ) -> Option<status::Service> {
         let backends = service
             .backends
             .iter()
-            .filter_map(|backend| self.backend(backend, counters, others));
+            .filter_map(|backend| self.backend(backend, counters, others, own));
         let (connections_elsewhere, total_elsewhere) =
             others.get(&service.id.0).copied().unwrap_or_default();
         let counted = counters.services.get(&service.id);
@@ -484,6 +505,12 @@ impl Snapshot {
             connections_elsewhere,
             total_elsewhere,
             up: self.core.service(service.id)?.is_healthy() == Some(true),
+            listen: port_ranges(service),
+            outage: None,
+            silent: own.contains(&Problem::ServiceSilent {
+                service: service.name.clone(),
+            }),
+            is_forwarded: service.forward == Forward::Kernel,
             is_relayed: service.transport == Transport::Tcp && service.forward == Forward::Proxy,
             connections_limit: service.max_connections.map(|limit| limit as u64),
             traffic,
@@ -495,9 +522,10 @@ impl Snapshot {
         configured: &config::Backend,
         counters: &Counters,
         others: &Connections,
+        own: &BTreeSet<&Problem>,
     ) -> Option<status::Backend> {
         let id = configured.id;
-        let (_, backend) = self.core.backend(id)?;
+        let (service, backend) = self.core.backend(id)?;
         let views = self.views(backend);
         let drained = backend.is_drained_by_agent().then(|| {
             let source = if configured.check.agent.is_some() {
@@ -530,6 +558,10 @@ impl Snapshot {
             connections_total: counted.map(|counted| counted.connections),
             connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
             usable: backend.is_usable(),
+            silent: !own.is_empty()
+                && own.contains(&Problem::BackendSilent {
+                    backend: (service, backend).into(),
+                }),
             traffic: Some(traffic),
         })
     }
@@ -544,6 +576,28 @@ impl Snapshot {
     pub(crate) fn member_name(&self, id: MemberId) -> String {
         member_name(&self.core, &self.node.identity, id)
     }
+}
+
+/// The addresses of `listen`, with consecutive ports as one entry.
+fn port_ranges(service: &config::Service) -> Vec<status::Ports> {
+    let mut ranges: Vec<status::Ports> = Vec::new();
+    for address in &service.listen {
+        let port = address.port();
+        match ranges.last_mut() {
+            Some(last)
+                if last.address == address.ip()
+                    && last.ports.end().checked_add(1) == Some(port) =>
+            {
+                last.ports = *last.ports.start()..=port;
+            }
+            _ => ranges.push(status::Ports {
+                address: address.ip(),
+                protocol: service.transport.as_str().into(),
+                ports: port..=port,
+            }),
+        }
+    }
+    ranges
 }
 
 /// The addresses that the lookup of a backend's name has found.

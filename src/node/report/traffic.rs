@@ -4,23 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::incidents::RECENT;
-use chinthe_config::Config;
-use chinthe_core::{BackendId, Time};
-use chinthe_proxy::Counters;
+use chinthe_config::{self as config, Config};
+use chinthe_core::{BackendId, Core, Time, VipId, VipState};
+use chinthe_proxy::{BackendCounters, Counters};
+use chinthe_wire::member_id;
 
-/// The time over which connections are compared. The problem's delay is longer, so one burst of
-/// failures is not reported.
-const WINDOW: Duration = Duration::from_secs(10);
+/// A backend is silent after this many connections in a row without a reply.
+const SILENT_CONNECTIONS: u64 = 10;
+/// The shortest time from the end of the first of these connections to the end of the last one. A
+/// single burst, such as that of a port scanner, is shorter.
+const SILENT_TIME: Duration = Duration::from_secs(10);
 
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficWatch {
-    pub(crate) failing_backends: FailingBackends,
     /// When each backend has lately had as many connections as it may have.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
     /// When file descriptors or memory were last missing.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
+    /// Only for backends that have left a connection without a reply.
+    silences: BTreeMap<BackendId, Silence>,
+    /// The VIPs whose clients this node got at the last update.
+    served: BTreeSet<VipId>,
 }
 
 impl TrafficWatch {
@@ -30,96 +36,105 @@ impl TrafficWatch {
         }
         self.full_backends
             .retain(|_, at| now.since(*at) < 2 * RECENT);
-        for backend in config.services.iter().flat_map(|service| &service.backends) {
-            let active = || {
-                counters
-                    .backends
-                    .get(&backend.id)
-                    .map_or(0, |counted| counted.active)
-            };
-            if backend
-                .max_connections
-                .is_some_and(|limit| active() >= limit as u64)
-            {
-                self.full_backends.insert(backend.id, now);
+        self.silences
+            .retain(|id, _| counters.backends.contains_key(id));
+        for service in &config.services {
+            for backend in &service.backends {
+                let Some(counted) = counters.backends.get(&backend.id) else {
+                    continue;
+                };
+                if backend
+                    .max_connections
+                    .is_some_and(|limit| counted.active >= limit as u64)
+                {
+                    self.full_backends.insert(backend.id, now);
+                }
+                if counted.unanswered > 0 {
+                    let silence = self.silences.entry(backend.id).or_default();
+                    silence.update(counted, now);
+                    if !service.replies {
+                        silence.row = None;
+                    }
+                }
             }
         }
-        self.failing_backends.update(counters, now);
     }
-}
 
-/// Backends that accept connections, and then fail their clients. A health check that only connects
-/// doesn't notice them.
-#[derive(Debug, Default)]
-pub(crate) struct FailingBackends {
-    window_ends_at: Time,
-    /// The failed connections and all ended ones, at the start of the window.
-    counted: BTreeMap<BackendId, (u64, u64)>,
-    failing: BTreeSet<BackendId>,
-}
-
-impl FailingBackends {
-    pub(crate) fn update(&mut self, counters: &Counters, now: Time) {
-        if now < self.window_ends_at {
-            return;
-        }
+    /// Ends the rows that no reply could end any more: those of backends that get no clients, and all
+    /// of them when a VIP has left this node.
+    pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config, node: &str) {
+        let me = member_id(node);
+        let vips = core.vips().iter();
+        let served =
+            vips.filter(|vip| vip.state() == VipState::Active || vip.serving_nodes().contains(&me));
         let before = std::mem::replace(
-            self,
-            Self {
-                window_ends_at: now + WINDOW,
-                ..Self::default()
-            },
+            &mut self.served,
+            served.map(chinthe_core::VipInstance::id).collect(),
         );
-        for (id, counted) in counters
-            .backends
-            .iter()
-            .filter(|(_, counted)| counted.endings.iter().any(|count| *count > 0))
-        {
-            let failed = counted.failed();
-            let ended = counted.endings.iter().sum::<u64>();
-            let (failed_before, ended_before) = before.counted.get(id).copied().unwrap_or_default();
-            self.counted.insert(*id, (failed, ended));
-            let failed = failed.saturating_sub(failed_before);
-            let ended = ended.saturating_sub(ended_before);
-            if failed > 1 && 10 * failed > ended {
-                self.failing.insert(*id);
+        let has_lost_vip = !before.is_subset(&self.served);
+        for service in &config.services {
+            if !self.has_row_in(service) {
+                continue;
+            }
+            let in_use = core.pool(service.id).unwrap_or_default().backends_in_use();
+            for backend in &service.backends {
+                if let Some(silence) = self.silences.get_mut(&backend.id)
+                    && (has_lost_vip || !in_use.contains(&backend.id))
+                {
+                    silence.row = None;
+                }
             }
         }
     }
 
-    /// Whether more than a tenth of the backend's connections have failed in the last window, and
-    /// at least two.
-    pub(crate) fn contains(&self, backend: BackendId) -> bool {
-        self.failing.contains(&backend)
+    fn has_row_in(&self, service: &config::Service) -> bool {
+        let mut backends = service.backends.iter();
+        backends.any(|backend| self.row(backend.id).is_some())
+    }
+
+    fn row(&self, backend: BackendId) -> Option<Row> {
+        self.silences.get(&backend)?.row
+    }
+
+    pub(crate) fn is_silent(&self, backend: BackendId) -> bool {
+        self.row(backend).is_some_and(|row| {
+            row.connections >= SILENT_CONNECTIONS && row.last.since(row.first) >= SILENT_TIME
+        })
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use chinthe_proxy::Ending;
+/// The counters of a backend at the last update, and what their changes have shown.
+#[derive(Debug, Default)]
+struct Silence {
+    bytes_sent: u64,
+    unanswered: u64,
+    row: Option<Row>,
+}
 
-    #[test]
-    fn a_backend_fails_while_more_than_a_tenth_of_its_recent_connections_do() {
-        let id = BackendId(1);
-        let mut counters = Counters::default();
-        let mut backends = FailingBackends::default();
-        let mut now = Time::ZERO;
-        for (ending, count, normal, expected) in [
-            (Ending::ReplyTimeout, 1, 0, false),
-            (Ending::ReplyTimeout, 10, 1000, false),
-            (Ending::ReplyTimeout, 5, 5, true),
-            (Ending::BackendReset, 5, 5, true),
-            (Ending::NoReply, 5, 5, true),
-            (Ending::ClientReset, 5, 5, false),
-            (Ending::IdleTimeout, 5, 5, false),
-        ] {
-            let endings = &mut counters.backends.entry(id).or_default().endings;
-            endings[ending as usize] += count;
-            endings[Ending::Normal as usize] += normal;
-            now = now + WINDOW;
-            backends.update(&counters, now);
-            assert_eq!(backends.contains(id), expected, "{count} times {ending:?}");
+/// The connections that have ended without a reply since the backend's last byte.
+#[derive(Debug, Clone, Copy)]
+struct Row {
+    connections: u64,
+    first: Time,
+    last: Time,
+}
+
+impl Silence {
+    fn update(&mut self, counted: &BackendCounters, now: Time) {
+        let connections = counted.unanswered.saturating_sub(self.unanswered);
+        if counted.bytes.sent != self.bytes_sent {
+            // The counters don't tell which came first, so the byte counts as the later one.
+            self.row = None;
+        } else if connections > 0 {
+            let row = self.row.get_or_insert(Row {
+                connections: 0,
+                first: now,
+                last: now,
+            });
+            row.connections += connections;
+            row.last = now;
         }
+        self.bytes_sent = counted.bytes.sent;
+        self.unanswered = counted.unanswered;
     }
 }

@@ -16,7 +16,8 @@ use chinthe_config::{Config, Failure, Forward, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Count, DesiredState, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Order,
+    Admission, Count, DesiredState, DroppingChain, ForwardFirewall, Forwarder, ForwarderReport,
+    ForwarderState, Frontend, Missing, Order,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -64,6 +65,9 @@ pub(crate) struct Forwarding {
     is_local: BTreeMap<IpAddr, bool>,
     /// The backends that get no clients because they are on a node, with that address.
     on_nodes: Vec<(BackendId, IpAddr)>,
+    firewall: ForwardFirewall,
+    /// The chains of that firewall that don't surely admit the clients of a service, by name.
+    obstructions: BTreeMap<(ServiceId, String), Admission>,
 }
 
 impl Forwarding {
@@ -107,6 +111,7 @@ impl Forwarding {
             .filter(|service| service.forward == Forward::Kernel)
             .collect();
         self.on_nodes.clear();
+        let obstructed = std::mem::take(&mut self.obstructions);
         if services.is_empty() {
             return;
         }
@@ -147,6 +152,18 @@ impl Forwarding {
                     all_backends.insert(address);
                 }
             }
+            for found in
+                self.firewall
+                    .obstructions(config, node, service, all_backends.iter().copied())
+            {
+                let key = (id, found.chain.name.clone());
+                if found.admission == Admission::Dropped
+                    && obstructed.get(&key) != Some(&found.admission)
+                {
+                    Event::ForwardingFiltered { chain: &key.1 }.emit();
+                }
+                self.obstructions.insert(key, found.admission);
+            }
             let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontends(service, config) {
@@ -170,6 +187,19 @@ impl Forwarding {
     /// follow.
     pub(crate) fn forget_local_addresses(&mut self) {
         self.is_local.clear();
+        self.firewall.forget_routes();
+    }
+
+    /// The host's firewall has these chains now.
+    pub(crate) fn set_firewall(
+        &mut self,
+        chains: Vec<DroppingChain>,
+        core: &Core,
+        config: &Config,
+        node: &str,
+    ) {
+        self.firewall = ForwardFirewall::new(chains);
+        self.set_services(core, config, node);
     }
 
     /// Whether a service has `forward = "kernel"`.
@@ -331,13 +361,6 @@ impl Forwarding {
                 .emit(),
             }
         }
-        for chain in state
-            .dropping_chains
-            .iter()
-            .filter(|chain| !self.state.dropping_chains.contains(chain))
-        {
-            Event::ForwardingFiltered { chain }.emit();
-        }
         for count in &state.counts {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 *self.begun.entry(*owner).or_default() += count.begun;
@@ -461,7 +484,20 @@ impl Forwarding {
                     vip: count.frontend.ip(),
                 })
             });
+        let obstructed = self
+            .obstructions
+            .iter()
+            .filter_map(|((id, chain), admission)| {
+                let service = core.service(*id)?.name().to_owned();
+                let chain = chain.clone();
+                Some(if *admission == Admission::Dropped {
+                    Problem::ForwardingBlocked { service, chain }
+                } else {
+                    Problem::ForwardingUncertain { service, chain }
+                })
+            });
         missing
+            .chain(obstructed)
             .chain(overridden)
             .chain(on_nodes)
             .chain(crowded)

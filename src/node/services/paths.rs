@@ -122,6 +122,7 @@ impl Paths {
             Some(Problem::PathCheckBlocked {
                 service: core.service(path.service)?.name().into(),
                 address: path.address,
+                are_clients_seen: !matches!(path.way, Way::Node { .. }),
             })
         }));
         problems.extend(core.vips().iter().filter_map(|vip| {

@@ -64,6 +64,9 @@ pub(crate) enum Message {
     Abandon(Vec<IpAddr>),
     /// For an old daemon: close the UDP listeners, which it keeps for answers.
     CloseUdpListeners,
+    /// For an old daemon: write the open connections of one service, or of all, to the attached socket.
+    /// Each is a line of JSON.
+    List(Option<ServiceId>),
 }
 
 /// One end of the connection.

@@ -38,7 +38,7 @@ pub(crate) use self::admin_listeners::{AdminListeners, check_node_port_is_free};
 pub(crate) use self::attempt::{Attempt, NewDaemon, Reason, Requester};
 pub(crate) use self::inherited::Inherited;
 pub(crate) use self::link::{Link, Message, Predecessor};
-pub(crate) use self::old_daemons::{OldDaemons, Replaced};
+pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_list};
 pub(crate) use self::sockets::{Purpose, Sockets};
 
 /// How long a new daemon may need until it is ready. A step of `reload --cluster` waits longer.

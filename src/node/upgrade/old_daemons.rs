@@ -1,15 +1,19 @@
 //! Daemons that were replaced and finish their open connections: their own side, and that of the
 //! running daemon.
 
-use std::io;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::Receiver;
+use std::thread;
 use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
 use chinthe_config::Service;
 use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::{Guard, clock};
-use chinthe_proxy::{Forwarded, Pools, Proxy};
+use chinthe_proxy::{Forwarded, OpenConnection, Pools, Proxy};
 
 /// With so many old daemons, the next upgrade has to wait for the end of one.
 const MAX_OLD_DAEMONS: usize = 32;
@@ -118,6 +122,22 @@ impl OldDaemons {
         self.send(&Message::CloseUdpListeners);
     }
 
+    /// The sockets from which their answers to [`Message::List`] can be read.
+    pub(crate) fn request_lists(&self, service: Option<ServiceId>) -> Vec<UnixStream> {
+        let request = |daemon: &OldDaemon| {
+            let (reader, writer) = UnixStream::pair()?;
+            daemon
+                .link
+                .send_until(&Message::List(service), Some(writer.as_fd()), Time::ZERO)?;
+            io::Result::Ok(reader)
+        };
+        // A request fails if the daemon has ended or hangs.
+        self.daemons
+            .iter()
+            .filter_map(|daemon| request(daemon).ok())
+            .collect()
+    }
+
     fn send(&self, message: &Message) {
         for daemon in &self.daemons {
             // Fails if it has ended or hangs.
@@ -176,6 +196,9 @@ impl Replaced {
             match self.link.receive(now + REPORT_INTERVAL) {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
                 Ok((Message::CloseUdpListeners, _)) => proxy.close_listeners(),
+                Ok((Message::List(service), Some(socket))) => {
+                    write_list(proxy.list_connections(service), socket.into());
+                }
                 Ok((Message::Close(closed), _)) => {
                     for (id, pool) in &mut self.pools {
                         let of_service = closed.iter().filter(|(service, _)| service == id);
@@ -199,4 +222,30 @@ impl Replaced {
             }
         }
     }
+}
+
+/// Answers [`Message::List`] on a thread of its own, which ends when the reader closes its socket.
+fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
+    let write = move || -> io::Result<()> {
+        let mut socket = BufWriter::new(socket);
+        for connection in connections {
+            writeln!(socket, "{}", serde_json::to_string(&connection)?)?;
+        }
+        socket.flush()
+    };
+    // Without a thread the socket is closed, and the list is empty.
+    let _ = thread::Builder::new().name("list".into()).spawn(write);
+}
+
+/// The connections in an old daemon's answer to [`Message::List`]. The list ends early if the daemon
+/// sends nothing for `timeout`.
+pub(crate) fn read_list(
+    socket: UnixStream,
+    timeout: Duration,
+) -> impl Iterator<Item = OpenConnection> {
+    // Fails only for a timeout of zero.
+    let _ = socket.set_read_timeout(Some(timeout));
+    BufReader::new(socket)
+        .lines()
+        .map_while(|line| serde_json::from_str(&line.ok()?).ok())
 }

@@ -14,6 +14,7 @@
 //! | `replica`, `stream` | the replication of each connection to all other nodes, in the daemon's sealed datagrams |
 //! | `reconciler`, `expected` | the decisions: which conntrack entries to add, renew or remove, and when |
 //! | `conntrack` | dumps, events and changes of conntrack entries (ctnetlink) |
+//! | `firewall` | whether the host's own firewall admits the forwarded clients |
 //! | `limits` | the comparison of the daemon's orders with the launcher's configuration |
 //! | `process`, `reporter` | the loop that connects these parts, and its reports to the daemon |
 //!
@@ -22,6 +23,7 @@
 
 mod conntrack;
 mod expected;
+pub(crate) mod firewall;
 mod limits;
 mod process;
 mod protocol;
@@ -45,8 +47,8 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
+pub use self::firewall::{Admission, DroppingChain, ForwardFirewall, Manager, Obstruction};
 pub use self::settings::{conntrack_setting, missing_for};
-pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
 pub use self::protocol::{
     Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order,

@@ -9,7 +9,6 @@ use rustix::event::{PollFd, PollFlags};
 
 use crate::launcher::channel::{Channel, Received, decode, poll_for};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
-use crate::netlink::drops;
 use chinthe_wire::random;
 
 use super::conntrack::{Conntrack, MAX_CHANGES};
@@ -40,10 +39,7 @@ pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Resu
         conntrack: Conntrack::open()?,
         rules: Rules::open()?,
         reconciler: Reconciler::new(Instant::now()),
-        reporter: Reporter::new(
-            drops::dropping_forwarded().unwrap_or_default(),
-            Instant::now(),
-        ),
+        reporter: Reporter::new(Instant::now()),
         is_stopped: false,
     };
     process.run()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::firewall::DroppingChain;
 use chinthe_core::Transfers;
 
 /// What the forwarder has to do.
@@ -101,6 +102,8 @@ pub enum ForwarderReport {
     State(ForwarderState),
     /// Sent once a second.
     Heartbeat,
+    /// The forward chains of the host's firewall that drop by default: at first, and after each change.
+    Firewall(Vec<DroppingChain>),
 }
 
 /// The state of a forwarder.
@@ -108,9 +111,6 @@ pub enum ForwarderReport {
 pub struct ForwarderState {
     /// Why the kernel does not forward; `None` if it does.
     pub missing: Option<Missing>,
-    /// The chains of the host's firewall that dropped forwarded packets by default when the
-    /// forwarder started.
-    pub dropping_chains: Vec<String>,
     /// A frontend with connections that a NAT rule of another program has translated.
     pub overridden: Option<SocketAddr>,
     /// The state of the bulk syncs between this node and its peers.

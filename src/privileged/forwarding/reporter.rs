@@ -3,26 +3,32 @@
 use std::time::{Duration, Instant};
 
 use crate::launcher::channel::{Channel, encode};
+use crate::netlink::forward_rules;
 
+use super::firewall::DroppingChain;
 use super::protocol::{ForwarderReport, ForwarderState, Missing};
 use super::reconciler::Reconciler;
 
 /// The shortest time between two states that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the host's firewall is read.
+const FIREWALL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the daemon has received so far.
 pub(super) struct Reporter {
-    /// See [`ForwarderState::dropping_chains`].
-    dropping_chains: Vec<String>,
+    /// The last [`ForwarderReport::Firewall`].
+    firewall: Option<Vec<DroppingChain>>,
+    read_firewall_at: Instant,
     last_state: Option<(ForwarderState, Instant)>,
     heartbeat_at: Instant,
 }
 
 impl Reporter {
-    pub(super) fn new(dropping_chains: Vec<String>, now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
-            dropping_chains,
+            firewall: None,
+            read_firewall_at: now,
             last_state: None,
             heartbeat_at: now,
         }
@@ -45,7 +51,6 @@ impl Reporter {
         }
         let state = ForwarderState {
             missing: missing.cloned(),
-            dropping_chains: self.dropping_chains.clone(),
             overridden,
             transfers: replica.bulk_syncs(now),
             delay: replica.delay(now),
@@ -65,7 +70,25 @@ impl Reporter {
         if now >= self.heartbeat_at && channel.add(&ForwarderReport::Heartbeat).is_ok() {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;
         }
+        if now >= self.read_firewall_at {
+            self.read_firewall_at = now + FIREWALL_INTERVAL;
+            self.send_firewall(channel);
+        }
         let _ = channel.flush();
+    }
+
+    fn send_firewall(&mut self, channel: &Channel) {
+        // Fails while another program replaces the chains.
+        let Ok(chains) = forward_rules::dropping_chains() else {
+            return;
+        };
+        if self.firewall.as_ref() != Some(&chains)
+            && channel
+                .add(&ForwarderReport::Firewall(chains.clone()))
+                .is_ok()
+        {
+            self.firewall = Some(chains);
+        }
     }
 
     /// A change that affects the election is due at once.
@@ -87,7 +110,7 @@ mod tests {
     fn a_change_for_the_election_is_reported_at_once_and_new_numbers_later() {
         let now = Instant::now();
         let last = ForwarderState::default();
-        let mut reporter = Reporter::new(Vec::new(), now);
+        let mut reporter = Reporter::new(now);
         assert!(reporter.is_due(&last, now));
         reporter.last_state = Some((last.clone(), now));
         let mut synced = last.clone();

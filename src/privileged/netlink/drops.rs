@@ -4,7 +4,8 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::nf_tables::{FORWARD, OUTPUT, PREROUTING, dump_chains, dump_rules};
+use super::forward_rules::drops;
+use super::nf_tables::{OUTPUT, PREROUTING, dump_chains, dump_rules};
 use super::rule::NF_DROP;
 use super::uapi::*;
 use super::{attributes, number, open_socket, request_first};
@@ -14,26 +15,17 @@ const FAMILIES: [u8; 3] = [1, 2, 10];
 /// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for
 /// long.
 const MAX_CHAINS: usize = 2000;
-const MAX_RULES: usize = 200;
+pub(super) const MAX_RULES: usize = 200;
 /// A problem in the status has room for few names.
 const MAX_NAMES: usize = 4;
 
 /// A chain that the kernel calls for IP packets, and that decides about them.
-struct Chain {
-    family: u8,
-    table: String,
-    name: String,
-    hook: u32,
-    drops_by_default: bool,
-}
-
-/// The chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has
-/// such a chain.
-pub fn dropping_forwarded() -> io::Result<Vec<String>> {
-    let chains = chains()?
-        .into_iter()
-        .filter(|chain| chain.hook == FORWARD && chain.drops_by_default);
-    Ok(chains.map(|chain| chain.text()).collect())
+pub(super) struct Chain {
+    pub(super) family: u8,
+    pub(super) table: String,
+    pub(super) name: String,
+    pub(super) hook: u32,
+    pub(super) drops_by_default: bool,
 }
 
 /// The first chains of other programs that drop or reject packets, by default or by one of their
@@ -47,7 +39,7 @@ pub(crate) fn dropping() -> io::Result<Vec<String>> {
     Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
 }
 
-fn chains() -> io::Result<Vec<Chain>> {
+pub(super) fn chains() -> io::Result<Vec<Chain>> {
     let reply = request_first(
         &open_socket(Some(NETFILTER), 0)?,
         &dump_chains(),
@@ -86,38 +78,18 @@ impl Chain {
         format!("`{} {}`", self.table, self.name)
     }
 
+    /// The first rules of this chain, or of another one in its table.
+    pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
+        let dump = dump_rules(self.family, &self.table, name);
+        request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()
+    }
+
     fn has_dropping_rule(&self) -> io::Result<bool> {
-        let dump = dump_rules(self.family, &self.table, &self.name);
-        let rules =
-            request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()?;
-        let lists = rules
-            .iter()
-            .flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS));
-        Ok(lists
-            .flat_map(|list| attributes(list, NFTA_LIST_ELEM))
-            .any(|expression| drops(expression) == Some(true)))
+        Ok(self.rules_of(&self.name)?.iter().any(|rule| drops(rule)))
     }
 }
 
-/// Whether an expression of a rule ends the packet.
-fn drops(expression: &[u8]) -> Option<bool> {
-    let data = attributes(expression, NFTA_EXPR_DATA).next()?;
-    Some(match text(expression, NFTA_EXPR_NAME)?.as_str() {
-        "reject" => true,
-        // An extension of iptables.
-        "target" => text(data, NFTA_TARGET_NAME)? == "REJECT",
-        "immediate" => {
-            let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
-            number(
-                attributes(value, NFTA_DATA_VERDICT).next()?,
-                NFTA_VERDICT_CODE,
-            )? == NF_DROP
-        }
-        _ => false,
-    })
-}
-
-fn text(bytes: &[u8], kind: u16) -> Option<String> {
+pub(super) fn text(bytes: &[u8], kind: u16) -> Option<String> {
     Some(
         String::from_utf8_lossy(attributes(bytes, kind).next()?)
             .trim_end_matches('\0')

@@ -56,6 +56,9 @@ pub struct Backend {
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
+    /// Whether this node reports the problem `backend_silent` for it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
     #[serde(default, skip_serializing_if = "is_default")]
     pub traffic: Option<BackendCounters>,

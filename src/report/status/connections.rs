@@ -13,6 +13,12 @@ pub struct ConnectionList {
     pub connections: Vec<Connection>,
     /// Whether the node has more than [`ConnectionList::MAX`] of them.
     pub truncated: bool,
+    /// The UDP sessions of this node, and the connections that its kernel forwards. They are not listed.
+    #[serde(default)]
+    pub not_relayed: u64,
+    /// The open connections of the other nodes.
+    #[serde(default)]
+    pub elsewhere: u64,
 }
 
 /// An open TCP connection of a client.
@@ -62,9 +68,29 @@ impl ConnectionList {
         }
         let mut text = String::new();
         table.write(&mut text, width);
-        if self.truncated {
-            text.push_str("\nnote: the node has more connections than this list can have\n");
+        let mut notes = Vec::new();
+        if self.connections.is_empty() {
+            notes.push("no TCP client is connected to the proxy of this node".to_owned());
+            if self.elsewhere > 0 {
+                notes.push(format!(
+                    "other nodes have open connections: {}; run this command there",
+                    self.elsewhere
+                ));
+            }
         }
+        if self.not_relayed > 0 {
+            notes.push(format!(
+                "UDP sessions and connections that the kernel forwards are not listed: {}",
+                self.not_relayed
+            ));
+        }
+        if self.truncated {
+            notes.push("the node has more connections than this list can have".into());
+        }
+        if !notes.is_empty() {
+            text.push('\n');
+        }
+        text.extend(notes.iter().map(|note| format!("note: {note}\n")));
         text
     }
 }

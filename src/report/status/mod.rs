@@ -20,8 +20,10 @@ mod problems;
 pub mod text;
 mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -33,7 +35,7 @@ pub use self::backend::{Backend, Endpoint};
 pub use self::connections::{Connection, ConnectionList};
 pub use self::problem_text::{ProblemText, describe_silent_network, list};
 pub use self::problems::*;
-pub use self::verdict::Serving;
+pub use self::verdict::{Outage, Serving};
 
 /// A node's view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -402,6 +404,18 @@ pub struct Service {
     /// Whether this node can serve it: it listens, and a backend is usable.
     #[serde(default, skip_serializing_if = "is_default")]
     pub up: bool,
+    /// Where it listens, with consecutive ports as ranges.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listen: Vec<Ports>,
+    /// Why its clients are not served, as far as the problems of all nodes show that.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outage: Option<Outage>,
+    /// Whether this node reports the problem `service_silent` for it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silent: bool,
+    /// Whether the kernel forwards its connections.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_forwarded: bool,
     /// Whether the proxy relays its TCP connections. Only then are their replies and endings
     /// counted.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -414,7 +428,37 @@ pub struct Service {
     pub traffic: ServiceCounters,
 }
 
+/// Consecutive ports of an address, at which a service listens.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ports {
+    /// Unspecified for all addresses.
+    pub address: IpAddr,
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    /// The first port and the last one.
+    pub ports: RangeInclusive<u16>,
+}
+
+/// Such as `80/tcp` for all addresses, or `192.0.2.1 8000-8099/udp`.
+impl fmt::Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.address.is_unspecified() {
+            write!(f, "{} ", self.address)?;
+        }
+        write!(f, "{}", self.ports.start())?;
+        if self.ports.len() > 1 {
+            write!(f, "-{}", self.ports.end())?;
+        }
+        write!(f, "/{}", self.protocol)
+    }
+}
+
 impl Service {
+    /// Where it listens, such as `80/tcp, 443/tcp`. Ports that it has for IPv4 and IPv6 appear once.
+    pub fn listen_text(&self) -> String {
+        let texts: BTreeSet<_> = self.listen.iter().map(ToString::to_string).collect();
+        list("", texts, ", ")
+    }
     /// Clients' connections that are open on all nodes.
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active

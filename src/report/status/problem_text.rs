@@ -57,8 +57,8 @@ impl Problem {
         ProblemText { nodes, ..text }
     }
 
-    /// A message that names `node` is built by `text`, and ends with `same_on`. Any other one is
-    /// built by `general`, and ends with `seen_from`.
+    /// A message that names `node` is built by `of_node`, and ends with `same_on`. Any other one is
+    /// built by `of_cluster`, and ends with `seen_from`.
     fn describe_with(&self, node: &str, same_on: &str, seen_from: &str) -> ProblemText {
         let build = |subject: &str, message, hint: &str| ProblemText {
             kind: self.kind(),
@@ -67,12 +67,12 @@ impl Problem {
             hint: hint.to_owned(),
             nodes: Vec::new(),
         };
-        let text =
+        let of_node =
             |subject: &str, message: String, hint: &str| build(subject, message + same_on, hint);
-        let general =
+        let of_cluster =
             |subject: &str, message: String, hint: &str| build(subject, message + seen_from, hint);
         match self {
-            Self::ControlLoopHangs { age } => text(
+            Self::ControlLoopHangs { age } => of_node(
                 node,
                 format!(
                     "the control loop of `{node}` has not run for {:.0} s",
@@ -84,11 +84,11 @@ impl Problem {
                 let message = format!(
                     "`{node}` has just started, and does not know the state of the cluster yet"
                 );
-                text(node, message, "ask again in a few seconds")
+                of_node(node, message, "ask again in a few seconds")
             }
             Self::NodeNotReady { unmet } => {
                 let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; with a majority it votes only `hang_timeout` after its start; see its log";
-                text(
+                of_node(
                     node,
                     format!("`{node}` is not ready{}", list(": ", unmet, ", ")),
                     hint,
@@ -107,7 +107,7 @@ impl Problem {
                 } else {
                     "remove the cause on one of the nodes; the other problems may show it"
                 };
-                general(vip, format!("no node holds `{vip}`{reasons}"), hint)
+                of_cluster(vip, format!("no node holds `{vip}`{reasons}"), hint)
             }
             Self::VipConflict { vip, holders } => {
                 let holders = list(
@@ -116,12 +116,12 @@ impl Problem {
                     ", ",
                 );
                 let hint = "make sure that the nodes reach each other on 7780/udp";
-                general(vip, format!("several nodes hold `{vip}`{holders}"), hint)
+                of_cluster(vip, format!("several nodes hold `{vip}`{holders}"), hint)
             }
             Self::VipUsedElsewhere { vip, mac } => {
                 let hint = "find this MAC address on the switch, and remove the VIP there; it may be an old host with keepalived, \
                             or a node whose messages do not arrive";
-                general(
+                of_cluster(
                     vip,
                     format!("a machine outside the cluster uses the address of `{vip}`: {mac}"),
                     hint,
@@ -134,9 +134,9 @@ impl Problem {
             } => {
                 let reason = describe_silent_network(interface, *is_alone);
                 let hint = "look at the switch port, the VLAN and the cable of this interface";
-                text(vip, format!("`{node}` can't hold `{vip}`: {reason}"), hint)
+                of_node(vip, format!("`{node}` can't hold `{vip}`: {reason}"), hint)
             }
-            Self::ConnectionTableFull { size } => text(
+            Self::ConnectionTableFull { size } => of_node(
                 node,
                 format!(
                     "the kernel of `{node}` drops new connections: its table of tracked connections (conntrack) has its limit of {size} entries"
@@ -145,16 +145,45 @@ impl Problem {
             ),
             Self::PathFails { fault } => {
                 let (subject, message, hint) = describe_path(fault, node);
-                text(subject, message, hint)
+                of_node(subject, message, hint)
             }
-            Self::PathCheckBlocked { service, address } => text(
+            Self::PathCheckBlocked {
+                service,
+                address,
+                are_clients_seen: true,
+            } => of_node(
                 service,
                 format!(
-                    "a firewall seems to block the path checks of `{service}` from `{node}` to {address}, but not its clients"
+                    "the path check of `{service}` from `{node}` to {address} fails, although clients arrive there"
                 ),
-                "admit the nodes' addresses without a rate limit, or set `path_check = false` for the service",
+                "let that firewall admit the nodes' addresses without a rate limit; or set `path_check = false` for the service",
             ),
-            Self::PathAvoided { vip } => text(
+            Self::PathCheckBlocked {
+                service,
+                address,
+                are_clients_seen: false,
+            } => of_node(
+                service,
+                format!(
+                    "`{node}` can't reach `{service}` at {address}, and the port is open at no other node's own address"
+                ),
+                "`sudo chinthe doctor` on that node prints the commands that open it; until then, a backup's port can't be checked before a failover",
+            ),
+            Self::ForwardingBlocked { service, chain } => of_node(
+                service,
+                format!(
+                    "the firewall of `{node}` drops the forwarded clients of `{service}`: no rule of `{chain}` admits them"
+                ),
+                "`sudo chinthe doctor` on that node prints the commands that add a rule",
+            ),
+            Self::ForwardingUncertain { service, chain } => of_node(
+                service,
+                format!(
+                    "the firewall of `{node}` may drop the forwarded clients of `{service}`: that depends on the rules of `{chain}`"
+                ),
+                "`sudo chinthe doctor` on that node prints the commands for a rule that admits all of them",
+            ),
+            Self::PathAvoided { vip } => of_node(
                 vip,
                 format!(
                     "`{vip}` does not return to `{node}`: other nodes could not reach its services there"
@@ -165,7 +194,7 @@ impl Problem {
             ),
             Self::VipAddressAdded { vip, address } => {
                 let hint = "remove the address from the configuration of keepalived, netplan or systemd-networkd there";
-                text(
+                of_node(
                     vip,
                     format!(
                         "another program on `{node}` adds the address of `{vip}` again: {address}"
@@ -188,7 +217,7 @@ impl Problem {
                 }
                 // One usable backend is enough.
                 hints.truncate(2);
-                general(
+                of_cluster(
                     service,
                     format!("no backend of `{service}` is usable: {reasons}"),
                     &hints.join("; "),
@@ -205,27 +234,27 @@ impl Problem {
             } => {
                 let numbers =
                     format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
-                general(
+                of_cluster(
                     cluster,
                     format!("no majority: {numbers} to hold a VIP"),
                     "start the missing nodes",
                 )
             }
-            Self::VotersDiffer { member } => text(
+            Self::VotersDiffer { member } => of_node(
                 member,
                 format!(
                     "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
                 ),
                 "give the node with the wrong list the file that most nodes have, and restart it",
             ),
-            Self::NodeUnlisted { member } => text(
+            Self::NodeUnlisted { member } => of_node(
                 member,
                 format!(
                     "`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"
                 ),
                 "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
             ),
-            Self::VoterStarting { member } => general(
+            Self::VoterStarting { member } => of_cluster(
                 member,
                 format!("`{member}` has just started, and doesn't vote yet"),
                 "it votes a little more than `hang_timeout` after its start; stop no other node until then",
@@ -233,7 +262,7 @@ impl Problem {
             Self::NameTaken { peer } => {
                 let hint =
                     "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
-                text(
+                of_node(
                     node,
                     format!(
                         "{peer} has the same name as `{node}`: they refuse each other's messages"
@@ -256,13 +285,13 @@ impl Problem {
                         "copy the cluster's secret file to the node that has another one, and restart that node",
                     ),
                 };
-                text(
+                of_node(
                     &peer.name,
                     format!("`{node}` refuses the messages of {peer}: {reason}"),
                     hint,
                 )
             }
-            Self::MemberLost { member } => general(
+            Self::MemberLost { member } => of_cluster(
                 member,
                 format!("`{member}` is unreachable"),
                 "look at the network between the nodes, and whether its host and its daemon run; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
@@ -270,7 +299,7 @@ impl Problem {
             Self::MemberMissing { peer } => {
                 let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
                             way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";
-                general(
+                of_cluster(
                     &peer.name,
                     format!("{peer} is missing: nothing arrives from it"),
                     hint,
@@ -280,13 +309,13 @@ impl Problem {
                 let message = format!(
                     "`{member}` receives nothing from `{node}`, although `{node}` receives its messages"
                 );
-                text(
+                of_node(
                     member,
                     message,
                     "allow 7780/udp between the nodes in both directions",
                 )
             }
-            Self::AddressPending { vip, address } => text(
+            Self::AddressPending { vip, address } => of_node(
                 vip,
                 format!("`{node}` holds `{vip}`, but has not acquired its new address {address}"),
                 "reload all nodes, because one may still have the address in another VIP; check that no other machine uses it",
@@ -302,7 +331,7 @@ impl Problem {
                     ""
                 };
                 let (reason, hint) = describe_interface(interface, *fault);
-                text(
+                of_node(
                     vip,
                     format!("`{node}` can't hold {what}`{vip}`: {reason}"),
                     &hint,
@@ -311,14 +340,14 @@ impl Problem {
             Self::ListenerMissing {
                 service,
                 failure: Failure { message, hint },
-            } => text(
+            } => of_node(
                 service,
                 format!("`{node}` can't serve `{service}`: {message}"),
                 hint.as_deref().unwrap_or_default(),
             ),
             Self::ForwardingMissing {
                 failure: Failure { message, hint },
-            } => text(
+            } => of_node(
                 node,
                 format!("the kernel of `{node}` does not forward connections: {message}"),
                 hint.as_deref().unwrap_or_default(),
@@ -342,34 +371,34 @@ impl Problem {
                         "it needs nf_tables; without the rules, other machines can send into the tunnel"
                     }
                 };
-                text(
+                of_node(
                     node,
                     format!("the kernel of `{node}` refuses {error}"),
                     hint,
                 )
             }
-            Self::ForwardingOverridden { address } => text(
+            Self::ForwardingOverridden { address } => of_node(
                 node,
                 format!(
                     "a NAT rule of another program on `{node}` has translated connections to {address}; no other node can continue them"
                 ),
                 "find the rule with `nft list ruleset`, and give its chain a priority above -198",
             ),
-            Self::BackendOnNode { backend, address } => general(
+            Self::BackendOnNode { backend, address } => of_cluster(
                 &backend.to_string(),
                 format!(
                     "`{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
                 ),
                 "move the backend to another machine, or use `forward = \"proxy\"`",
             ),
-            Self::FewSourcePorts { backend, vip } => text(
+            Self::FewSourcePorts { backend, vip } => of_node(
                 &backend.to_string(),
                 format!(
                     "the source ports of {vip} for `{backend}` run out on `{node}`; new clients may get no answer"
                 ),
                 "add backend addresses or VIPs; for UDP, a shorter `timeout.client` helps, too",
             ),
-            Self::NodeLate {} => text(
+            Self::NodeLate {} => of_node(
                 node,
                 format!(
                     "`{node}` has lately got no CPU time for more than a quarter of `hang_timeout`"
@@ -377,7 +406,7 @@ impl Problem {
                 "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
                  `chinthe_driver_lateness_seconds` has the times",
             ),
-            Self::DrainingBlocked {} => text(
+            Self::DrainingBlocked {} => of_node(
                 node,
                 format!(
                     "connections from before a planned move stall, because the firewall of `{node}` drops their packets"
@@ -386,7 +415,7 @@ impl Problem {
             ),
             Self::OutOfResources {} => {
                 let hint = "raise `LimitNOFILE` in the unit; each connection needs two descriptors";
-                text(
+                of_node(
                     node,
                     format!("`{node}` has no file descriptor or memory left: clients have to wait"),
                     hint,
@@ -409,13 +438,13 @@ impl Problem {
                 let hint = format!(
                     "further clients wait; raise {limit}, or limit single clients with `max_connections_per_source`"
                 );
-                text(service, message, &hint)
+                of_node(service, message, &hint)
             }
             Self::NotifyFailed { vip, reason } => {
                 let hint = format!(
                     "it runs again until it succeeds, at once after `chinthe reload`; {RESTRICTIONS}"
                 );
-                text(
+                of_node(
                     vip,
                     format!("`notify` of `{vip}` has failed on `{node}`: {reason}"),
                     &hint,
@@ -442,7 +471,7 @@ impl Problem {
                             .to_owned()
                     }
                 };
-                text(
+                of_node(
                     check,
                     format!(
                         "check `{check}` fails on `{node}`{}",
@@ -451,16 +480,20 @@ impl Problem {
                     &hint,
                 )
             }
-            Self::ConnectionsFail { backend } => text(
+            Self::BackendSilent { backend } => of_node(
                 &backend.to_string(),
-                format!(
-                    "`{backend}` resets connections from `{node}`, or leaves them without a reply"
-                ),
+                format!("`{backend}` has sent no reply to the last 10 clients of `{node}`"),
                 &format!(
-                    "look at the backend and its log; `chinthe drain {backend}` takes it out, and a `check` that sends a request does that by itself"
+                    "look at the backend and its log; `chinthe drain {backend}` takes it out, and a `check` that sends a request does that by itself; \
+                          port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"
                 ),
             ),
-            Self::BackendUnavailable { backend, failure } => general(
+            Self::ServiceSilent { service } => of_node(
+                service,
+                format!("no backend of `{service}` replies to the clients of `{node}`"),
+                "look at the backends, and at whether they expect the header of `send_proxy`; for a protocol without replies, set `replies = false`",
+            ),
+            Self::BackendUnavailable { backend, failure } => of_cluster(
                 &backend.to_string(),
                 format!("`{backend}` has another role: {failure}"),
                 "it gets clients when it passes the check",
@@ -475,16 +508,16 @@ impl Problem {
                 let subject = backend.to_string();
                 let down = format!("`{backend}` ({address}) is down");
                 if *is_reached_elsewhere {
-                    text(&subject, format!("{down} for `{node}`{reason}"), &hint)
+                    of_node(&subject, format!("{down} for `{node}`{reason}"), &hint)
                 } else {
-                    general(&subject, down + &reason, &hint)
+                    of_cluster(&subject, down + &reason, &hint)
                 }
             }
             Self::ReloadRefused { error } => {
                 let message = format!(
                     "`{node}` has refused its new configuration and uses the old one: {error}"
                 );
-                text(
+                of_node(
                     node,
                     message,
                     "`chinthe check FILE` lists all errors; correct them, then `chinthe reload`",
@@ -492,7 +525,7 @@ impl Problem {
             }
             Self::ConfigurationDiffers { member } => {
                 let hint = "copy the same file to all nodes, then `chinthe reload --cluster`";
-                text(
+                of_node(
                     member,
                     format!("the configuration of `{member}` differs from that of `{node}`"),
                     hint,
@@ -503,7 +536,7 @@ impl Problem {
                 let second = node.max(member);
                 let difference = duration_text(difference.as_secs_f64().round() as u64);
                 let hint = "set up time synchronisation on both, for example chrony; `timedatectl` shows its state";
-                text(
+                of_node(
                     member,
                     format!("the clocks of `{first}` and `{second}` differ by {difference}"),
                     hint,
@@ -517,13 +550,13 @@ impl Problem {
                 let message = format!(
                     "`{member}` has the address {address}, but `[cluster.nodes]` says {configured}"
                 );
-                general(
+                of_cluster(
                     member,
                     message,
                     "correct the configuration on all nodes, or give the node its address back",
                 )
             }
-            Self::NodeUnknown { name, option } => general(
+            Self::NodeUnknown { name, option } => of_cluster(
                 name,
                 format!("no node is called `{name}`, so its entry in {option} has no effect"),
                 "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
@@ -532,7 +565,7 @@ impl Problem {
                 let cause =
                     format!("`{interface}` of `{node}` has no address in the subnet of `{vip}`");
                 let hint = "write the VIP with its prefix length, such as 192.168.56.69/24";
-                text(
+                of_node(
                     vip,
                     format!("{cause}: hosts of this subnet get no answer"),
                     hint,
@@ -541,7 +574,7 @@ impl Problem {
             Self::SecretChanges { used, others } => {
                 let others = list("", others.iter().map(|id| format!("{id:08x}")), ", ");
                 let hint = "this ends when `chinthe secret rotate` has finished on all nodes";
-                text(
+                of_node(
                     node,
                     format!("`{node}` uses the secret {used:08x}, and also accepts {others}"),
                     hint,
@@ -551,13 +584,13 @@ impl Problem {
                 let message = format!(
                     "`{vip}` does not return to `{member}` yet: `{member}` has lost it repeatedly"
                 );
-                general(
+                of_cluster(
                     vip,
                     message,
                     &format!("`chinthe move {vip} {member}` moves it at once"),
                 )
             }
-            Self::Other(kind) => text(
+            Self::Other(kind) => of_node(
                 node,
                 format!("`{node}` has a problem that this version doesn't know: {kind}"),
                 "run `chinthe status` on that node",
@@ -578,7 +611,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             let (destination, hint) = match path {
                 CheckedPath::Vip { vip, member } => (
                     format!("`{service}` through `{vip}` ({address}) on `{member}`"),
-                    "look at that node's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
+                    "`sudo chinthe doctor` on that node prints the commands that open the port; look at its routes, too",
                 ),
                 CheckedPath::Tunnel { vip, member } => (
                     format!("`{service}` through the tunnel of `{vip}` ({address}) on `{member}`"),
@@ -590,7 +623,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 ),
                 CheckedPath::Node { member } => (
                     format!("`{service}` on `{member}` ({address})"),
-                    "open the port in that node's firewall before a failover; if it admits clients but not nodes, set `path_check = false` for the service",
+                    "open the port in that node's firewall before a failover; `sudo chinthe doctor` there prints the commands",
                 ),
                 CheckedPath::Backend { source } => (
                     format!("the backend {address} of `{service}` from {source}"),
@@ -736,7 +769,11 @@ fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
         ),
         Unusable::Refuses => (
             "does not accept connections",
-            "its health check succeeds: look at the port that the clients get",
+            "start the program at the port that the clients get; a `check` of that port lets the others replace it",
+        ),
+        Unusable::NotTried => (
+            "was not tried",
+            "a later backend gets clients when the earlier ones are down or drained",
         ),
     }
 }

@@ -93,8 +93,10 @@ pub enum Unusable {
     FailedCheck,
     /// It has lately had as many connections as it may have.
     Full,
-    /// It passes its health checks, but not the clients' connections.
+    /// It counts as up, but the clients' connections to it have lately failed.
     Refuses,
+    /// It counts as up, and no client's connection to it has failed.
+    NotTried,
 }
 
 /// What differs on a node whose messages are refused.
@@ -291,6 +293,8 @@ macro_rules! problems {
     };
 }
 
+// Each row has the variant with its fields, its name in JSON and metrics, its `Severity`, its
+// `Scope`, and the time after which it is reported. The most urgent kinds come first.
 problems! {
     ControlLoopHangs(age: Duration) "control_loop_hangs" Degraded Cluster after 0 s:
         "The control loop of the node that was asked hangs.";
@@ -316,6 +320,8 @@ problems! {
         "The holder of a VIP has not acquired an address that a reload has added.";
     ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>) "service_without_backend" Degraded Node after 0 s:
         "No backend of a service is usable, or none has passed its last health check.";
+    ServiceSilent(service: String) "service_silent" Degraded Node after 0 s:
+        "All backends that get the clients of a service are silent.";
     NoMajority(cluster: String, majority: Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP.";
     VotersDiffer(member: String) "voters_differ" Degraded Cluster after 0 s:
@@ -340,6 +346,8 @@ problems! {
         "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
     ForwardingMissing(failure: Failure) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
+    ForwardingBlocked(service: String, chain: String) "forwarding_blocked" Degraded Node after 3 s:
+        "The firewall of a node has no rule that admits the clients of a service with `forward = \"kernel\"`.";
     ForwardingOverridden(address: SocketAddr) "forwarding_overridden" Degraded Node after 0 s:
         "A NAT rule of another program translates connections of a service with `forward = \"kernel\"`. They end with their node.";
     BackendOnNode(backend: BackendName, address: IpAddr) "backend_on_node" Degraded Node after 0 s:
@@ -354,8 +362,8 @@ problems! {
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
-    ConnectionsFail(backend: BackendName) "connections_fail" Degraded Node after 15 s:
-        "A backend accepts connections, but resets more than a tenth of them or leaves them without a reply.";
+    BackendSilent(backend: BackendName) "backend_silent" Degraded Node after 0 s:
+        "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it.";
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since.";
     CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>) "check_fails" Degraded Node after 0 s:
@@ -378,8 +386,10 @@ problems! {
         "A backend has another role than a check with `tests_role` asks for, and another one serves.";
     SubnetUnknown(vip: String, interface: String) "subnet_unknown" Note Node after 3 s:
         "A node has no route to the subnet of a VIP.";
-    PathCheckBlocked(service: String, address: SocketAddr) "path_check_blocked" Note Node after 3 s:
-        "A path check fails where clients are served, or at the own address of every node.";
+    PathCheckBlocked(service: String, address: SocketAddr, are_clients_seen: bool) "path_check_blocked" Note Node after 3 s:
+        "A path check fails at a port where clients arrive, or at the own address of every node.";
+    ForwardingUncertain(service: String, chain: String) "forwarding_uncertain" Note Node after 3 s:
+        "The firewall of a node drops forwarded packets by default. It has a rule that may or may not admit the clients of a service with `forward = \"kernel\"`.";
     NodeLate() "node_late" Note Node after 0 s:
         "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
     SecretChanges(used: u32, others: Vec<u32>) "secret_changes" Note Node after 0 s:
@@ -398,6 +408,7 @@ impl ProblemKind {
                 | Self::VipConflict
                 | Self::VipUsedElsewhere
                 | Self::ServiceWithoutBackend
+                | Self::ServiceSilent
                 | Self::PathAvoided
         )
     }

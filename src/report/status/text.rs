@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::{AdminState, Backend, Member, MemberState, Status, Summary, Verdict, VipState};
+use super::{AdminState, Member, MemberState, Status, Summary, Verdict, VipState};
+use chinthe_proxy::BackendCounters;
 
 /// The verdict, then problems and notes, then aligned tables that are `width` characters wide at
 /// most. With an `earlier` status and the time since then, the traffic is shown per second.
@@ -219,6 +220,7 @@ fn services(status: &Status) -> Table {
             table.row(cells);
             continue;
         }
+        cells[1] = service.listen_text();
         cells[6] = service.cluster_connections().to_string();
         table.row(cells);
         for backend in &service.backends {
@@ -249,36 +251,79 @@ fn services(status: &Status) -> Table {
     table
 }
 
-/// The backends that have had connections through this node, each with its name as
-/// `service/backend`.
-fn used_backends(status: &Status) -> impl Iterator<Item = (String, &Backend)> {
-    status.services.iter().flat_map(|service| {
-        let used = service
-            .backends
-            .iter()
-            .filter(|backend| backend.connections_total > Some(0));
-        used.map(|backend| (format!("{}/{}", service.name, backend.name), backend))
-    })
+/// The counters of a service, or of one of its backends.
+struct Traffic {
+    open: u64,
+    connections: u64,
+    /// Only a service turns clients away.
+    rejected: Option<u64>,
+    backend: BackendCounters,
+}
+
+/// The backends that have had connections through this node, as `service/backend`. Before them is their
+/// service, if it has turned clients away.
+fn traffic(status: &Status) -> Vec<(String, Traffic)> {
+    let mut rows = Vec::new();
+    for service in &status.services {
+        let rejected = service.traffic.turned_away();
+        if rejected > 0 {
+            let traffic = Traffic {
+                open: service.connections_active,
+                connections: service.connections_total.unwrap_or(0),
+                rejected: Some(rejected),
+                backend: BackendCounters {
+                    bytes: service.traffic.bytes,
+                    ..BackendCounters::default()
+                },
+            };
+            rows.push((service.name.clone(), traffic));
+        }
+        for backend in &service.backends {
+            if let Some(connections @ 1..) = backend.connections_total {
+                let traffic = Traffic {
+                    open: backend.connections_active,
+                    connections,
+                    rejected: None,
+                    backend: backend.traffic(),
+                };
+                rows.push((format!("{}/{}", service.name, backend.name), traffic));
+            }
+        }
+    }
+    rows
 }
 
 fn totals(status: &Status) -> Table {
     let mut table = Table::new([
         "THROUGH THIS NODE",
         "CONNECTIONS",
-        "FAILED",
+        "REJECTED",
+        "NO REPLY",
+        "RESETS",
         "IN",
         "OUT",
         "FIRST BYTE",
     ]);
-    for (name, backend) in used_backends(status) {
-        let traffic = backend.traffic();
+    for (
+        name,
+        Traffic {
+            connections,
+            rejected,
+            backend,
+            ..
+        },
+    ) in traffic(status)
+    {
+        let of_backend = |count: u64| rejected.map_or_else(|| count.to_string(), |_| "-".into());
         table.row([
             name,
-            backend.connections_total.unwrap_or(0).to_string(),
-            traffic.failed().to_string(),
-            bytes_text(traffic.bytes.received),
-            bytes_text(traffic.bytes.sent),
-            reply_time_text(traffic.mean_reply_time()),
+            connections.to_string(),
+            rejected.map_or_else(|| "-".into(), |count| count.to_string()),
+            of_backend(backend.unanswered),
+            of_backend(backend.resets()),
+            bytes_text(backend.bytes.received),
+            bytes_text(backend.bytes.sent),
+            reply_time_text(backend.mean_reply_time()),
         ]);
     }
     table
@@ -289,31 +334,39 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
         "THROUGH THIS NODE",
         "OPEN",
         "NEW/S",
-        "FAILED/S",
+        "REJECTED/S",
+        "NO REPLY/S",
         "IN/S",
         "OUT/S",
         "FIRST BYTE",
     ]);
-    let earlier: BTreeMap<String, &Backend> = used_backends(earlier).collect();
-    for (name, backend) in used_backends(status) {
+    let earlier = BTreeMap::from_iter(traffic(earlier));
+    for (name, now) in traffic(status) {
         // The counters of a restarted node begin again at 0.
-        let increase = |count: fn(&Backend) -> u64| {
-            count(backend).saturating_sub(earlier.get(&name).map_or(0, |earlier| count(earlier)))
+        let increase = |count: fn(&Traffic) -> u64| {
+            count(&now).saturating_sub(earlier.get(&name).map_or(0, count))
         };
         let rate = |count| increase(count) as f64 / elapsed.as_secs_f64();
-        let replies = increase(|backend| backend.traffic().replies);
+        let rate_if = |applies: bool, count| {
+            if applies {
+                format!("{:.1}", rate(count))
+            } else {
+                "-".into()
+            }
+        };
+        let replies = increase(|traffic| traffic.backend.replies);
         let reply_time =
-            increase(|backend| backend.traffic().reply_microseconds).checked_div(replies);
+            increase(|traffic| traffic.backend.reply_microseconds).checked_div(replies);
         table.row([
             name.clone(),
-            backend.connections_active.to_string(),
-            format!(
-                "{:.1}",
-                rate(|backend| backend.connections_total.unwrap_or(0))
-            ),
-            format!("{:.1}", rate(|backend| backend.traffic().failed())),
-            bytes_text(rate(|backend| backend.traffic().bytes.received) as u64),
-            bytes_text(rate(|backend| backend.traffic().bytes.sent) as u64),
+            now.open.to_string(),
+            rate_if(true, |traffic| traffic.connections),
+            rate_if(now.rejected.is_some(), |traffic| {
+                traffic.rejected.unwrap_or(0)
+            }),
+            rate_if(now.rejected.is_none(), |traffic| traffic.backend.unanswered),
+            bytes_text(rate(|traffic| traffic.backend.bytes.received) as u64),
+            bytes_text(rate(|traffic| traffic.backend.bytes.sent) as u64),
             reply_time_text(reply_time.map(Duration::from_micros)),
         ]);
     }
@@ -501,7 +554,7 @@ mod tests {
         assert_eq!(
             render(&pair()),
             "\
-Clients are served by `ha1`. No problems.
+`ha1` holds `vi_1`. No problems are known.
 
 cluster myweb, seen from ha1 (ready), quorum none
 

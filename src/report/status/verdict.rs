@@ -1,164 +1,172 @@
-//! The first line of `chinthe status` and of the page: whether clients are served, and by which
-//! nodes.
+//! The first line of `chinthe status` and of the page. It names the services that have an outage, or
+//! else the holders of the VIPs. It never says that clients are served, because no node can know that.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use super::{ProblemKind, ProblemText, Status, Verdict, list};
+use serde::{Deserialize, Serialize};
 
-/// Whether clients are served.
+use super::{ProblemKind, Status, list};
+
+/// The level of the first line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Serving {
-    /// They are, and nothing is missing.
+    /// No problem is known.
     Healthy,
-    /// They are, but there are problems.
+    /// There are problems, but no known outage.
     Degraded,
-    /// This node can't tell.
+    /// This node doesn't know the state of the cluster.
     Unknown,
-    /// Some or all clients fail.
+    /// A VIP has no holder, or a service has an [`Outage`].
     Failing,
 }
 
+/// A fact that keeps clients from a service. If several apply, the first one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outage {
+    /// A VIP at which it listens has no holder.
+    NoHolder,
+    /// A node that gets its clients has no usable backend.
+    NoBackend,
+    /// All backends of such a node are silent.
+    SilentBackends,
+    /// All nodes that check one of its ports at a VIP get no connection.
+    PortClosed,
+    /// A reason that only newer versions know.
+    #[serde(other)]
+    Other,
+}
+
+impl Outage {
+    /// The outage in a few words.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::NoHolder => "No holder",
+            Self::NoBackend => "No usable backend",
+            Self::SilentBackends => "No backend replies",
+            Self::PortClosed => "A port is closed to all nodes that check it",
+            Self::Other => "An outage",
+        }
+    }
+}
+
 impl Status {
-    /// Whether clients are served, with a sentence that says so. Names are in backquotes.
+    /// The first line with its level. Names are in backquotes.
     pub fn verdict(&self) -> (Serving, String) {
-        let is_unknown = |problem: &ProblemText| {
+        let kinds = || self.problems.iter().map(|problem| problem.kind);
+        if kinds().any(|kind| {
             matches!(
-                problem.kind,
+                kind,
                 ProblemKind::NodeStarting | ProblemKind::ControlLoopHangs
             )
-        };
-        if self.problems.iter().any(is_unknown) {
-            return (
-                Serving::Unknown,
-                format!("`{}` can't tell whether clients are served.", self.node),
-            );
+        }) {
+            let line = format!("`{}` doesn't know the state of the cluster.", self.node);
+            return (Serving::Unknown, line);
         }
-        let nodes = self.serving_nodes();
-        // A problem of a node that gets no clients costs only redundancy.
-        let hurts = |problem: &&ProblemText| {
-            self.vips.is_empty()
-                || problem.nodes.is_empty()
-                || problem
-                    .nodes
-                    .iter()
-                    .any(|node| nodes.contains(node.as_str()))
-        };
-        let subjects = |kinds: &[ProblemKind]| -> BTreeSet<&str> {
-            let problems = self
-                .problems
-                .iter()
-                .filter(|problem| kinds.contains(&problem.kind))
-                .filter(hurts);
-            // The subject of a backend's problem is `service/backend`.
-            problems
-                .filter_map(|problem| problem.subject.split('/').next())
-                .collect()
-        };
-        let mut unserved = subjects(&[ProblemKind::ServiceWithoutBackend]);
-        for vip in &self.vips {
-            let checks = &vip.path_checks;
-            if vip.holder.is_none()
-                || !checks.is_empty() && checks.values().all(|path| *path == Verdict::Down)
-            {
-                unserved.insert(&vip.name);
-            }
+        let outages = self.outage_sentences();
+        if !outages.is_empty() {
+            return (Serving::Failing, outages.join(" "));
         }
-        let failing = subjects(&[
-            ProblemKind::VipConflict,
-            ProblemKind::VipUsedElsewhere,
-            ProblemKind::ConnectionTableFull,
-            ProblemKind::OutOfResources,
-            ProblemKind::ConnectionLimit,
-            ProblemKind::ConnectionsFail,
-        ]);
-        let names =
-            |names: &BTreeSet<&str>| list("", names.iter().map(|name| format!("`{name}`")), ", ");
-        let served = format!("Clients are served by {}.", names(&nodes));
-        match self
-            .problems
-            .iter()
-            .filter(|problem| problem.kind.degrades())
-            .count()
-        {
-            _ if !unserved.is_empty() => (
-                Serving::Failing,
-                format!("Clients of {} are not served.", names(&unserved)),
+        let holders = self.holders_sentence();
+        match kinds().filter(|kind| kind.degrades()).count() {
+            0 => (
+                Serving::Healthy,
+                format!("{holders} No problems are known."),
             ),
-            _ if !failing.is_empty() => (
-                Serving::Failing,
-                format!("Some clients of {} are not served.", names(&failing)),
-            ),
-            _ if self.vips.is_empty() && !self.ready => (
-                Serving::Failing,
-                format!("Clients of `{}` are not served.", self.node),
-            ),
-            0 => (Serving::Healthy, format!("{served} No problems.")),
-            1 => (Serving::Degraded, format!("{served} There is 1 problem.")),
+            1 => (Serving::Degraded, format!("{holders} There is 1 problem.")),
             count => (
                 Serving::Degraded,
-                format!("{served} There are {count} problems."),
+                format!("{holders} There are {count} problems."),
             ),
         }
     }
 
-    /// The nodes that get new clients. Without a VIP, only this node is known to get any.
-    fn serving_nodes(&self) -> BTreeSet<&str> {
-        let of_vips = self
-            .vips
-            .iter()
-            .flat_map(|vip| vip.holder.iter().chain(vip.shares.keys()));
-        of_vips
-            .chain(self.vips.is_empty().then_some(&self.node))
-            .map(String::as_str)
-            .collect()
+    fn outage_sentences(&self) -> Vec<String> {
+        let mut services = BTreeMap::<_, Vec<_>>::new();
+        for service in &self.services {
+            if let Some(outage) = service.outage {
+                services.entry(outage).or_default().push(&*service.name);
+            }
+        }
+        let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
+        let vacant = names("", vacant.map(|vip| &*vip.name));
+        let mut sentences = Vec::new();
+        if !vacant.is_empty() {
+            // This node may be the one that is cut off, so it says only what it knows.
+            let concerned = names(
+                ", and so of ",
+                services.remove(&Outage::NoHolder).unwrap_or_default(),
+            );
+            sentences.push(format!(
+                "`{}` knows no holder of {vacant}{concerned}.",
+                self.node
+            ));
+        }
+        for (outage, services) in services {
+            sentences.push(format!("{}: {}.", outage.text(), names("", services)));
+        }
+        sentences
     }
+
+    fn holders_sentence(&self) -> String {
+        let mut held = BTreeMap::<_, Vec<_>>::new();
+        for vip in &self.vips {
+            if let Some(holder) = &vip.holder {
+                held.entry(holder).or_default().push(&*vip.name);
+            }
+        }
+        if held.is_empty() {
+            return format!("`{}` has no VIP.", self.node);
+        }
+        let clauses = held
+            .into_iter()
+            .map(|(holder, vips)| format!("`{holder}` holds {}", names("", vips)));
+        list("", clauses, "; ") + "."
+    }
+}
+
+fn names<'a>(prefix: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    list(
+        prefix,
+        names.into_iter().map(|name| format!("`{name}`")),
+        ", ",
+    )
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::status::tests::{pair, report};
-    use crate::status::{BackendName, Excerpt, Problem};
+    use crate::status::{Problem, Service};
 
     #[test]
-    fn the_verdict_says_whether_clients_are_served_and_by_which_node() {
+    fn the_first_line_names_the_services_with_an_outage_or_else_the_holders() {
         let mut status = pair();
         assert_eq!(
             status.verdict().1,
-            "Clients are served by `ha1`. No problems."
+            "`ha1` holds `vi_1`. No problems are known."
         );
         report(&mut status, [Problem::NodeStarting {}]);
         assert_eq!(
             status.verdict().1,
-            "`ha1` can't tell whether clients are served."
+            "`ha1` doesn't know the state of the cluster."
         );
-        report(
-            &mut status,
-            [Problem::ConnectionsFail {
-                backend: BackendName {
-                    service: "myweb".into(),
-                    backend: "web1".into(),
-                },
-            }],
-        );
+        report(&mut status, [Problem::OutOfResources {}]);
         assert_eq!(
             status.verdict().1,
-            "Some clients of `myweb` are not served."
+            "`ha1` holds `vi_1`. There is 1 problem."
         );
-        report(
-            &mut status,
-            [Problem::ServiceWithoutBackend {
-                service: "myweb".into(),
-                backends: Excerpt::default(),
-            }],
-        );
-        status.problems[0].nodes = vec!["ha1".into()];
-        assert_eq!(status.verdict().1, "Clients of `myweb` are not served.");
-        status.problems[0].nodes = vec!["ha2".into()];
-        assert_eq!(
-            status.verdict().1,
-            "Clients are served by `ha1`. There is 1 problem."
-        );
+        status.services.push(Service {
+            name: "db".into(),
+            outage: Some(Outage::NoBackend),
+            ..Service::default()
+        });
+        assert_eq!(status.verdict().1, "No usable backend: `db`.");
         status.vips[0].holder = None;
-        assert_eq!(status.verdict().1, "Clients of `vi_1` are not served.");
+        status.services[0].outage = Some(Outage::NoHolder);
+        assert_eq!(
+            status.verdict().1,
+            "`ha1` knows no holder of `vi_1`, and so of `myweb`. No usable backend: `db`."
+        );
     }
 }

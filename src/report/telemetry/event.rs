@@ -35,13 +35,25 @@ impl EventDescription {
         let fill = |part: &str| -> Option<String> {
             let piece = |(index, piece): (usize, &str)| match fields.get(piece) {
                 _ if index % 2 == 0 => Some(piece.to_owned()),
-                Some(Value::String(cause)) if piece == "cause" => Some(cause.replace('_', " ")),
+                Some(Value::String(word)) if matches!(piece, "cause" | "reason") => {
+                    Some(in_words(word))
+                }
                 Some(Value::String(text)) => Some(text.clone()),
                 other => other.map(Value::to_string),
             };
             part.split(['{', '}']).enumerate().map(piece).collect()
         };
         self.sentence.split(['[', ']']).filter_map(fill).collect()
+    }
+}
+
+/// The text for the value of a field `cause` or `reason`.
+fn in_words(value: &str) -> String {
+    match value {
+        "resignation" => "the holder has handed it over".into(),
+        "overdue" => "the backend is slower to accept than usual".into(),
+        _ if value.contains(' ') => value.into(),
+        _ => value.replace('_', " "),
     }
 }
 
@@ -104,7 +116,7 @@ events! {
 
     INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
         "The daemon has read its configuration again and uses it."
-        => "The configuration was reloaded. Changed: {changed}.";
+        => "The configuration and the secret were read again. Changed options: {changed}.";
     ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
         "The new configuration has errors, or a new daemon has failed. The old one stays in use."
         => "A reload has failed: {error}.";
@@ -143,6 +155,9 @@ events! {
     INFO "member.returned" MemberReturned(member: &'a str, from: &'a str)
         "A member that was dead or had left sends messages again."
         => "`{member}` has returned.";
+    INFO "member.restarted" MemberRestarted(member: &'a str)
+        "A member has a new daemon, although it has neither left nor been silent for long: after a crash, or after an upgrade."
+        => "`{member}` has a new daemon.";
     WARN "member.dead" MemberDead(member: &'a str)
         "A member has been silent for too long, or its guard has reported its end."
         => "`{member}` is unreachable.";
@@ -220,8 +235,8 @@ events! {
         "The kernel does not forward them. This node can't serve."
         => "The kernel does not forward connections: {reason}.";
     WARN "forwarding.filtered" ForwardingFiltered(chain: &'a str)
-        "A chain of the host's firewall drops forwarded packets unless a rule accepts them. `chinthe doctor` shows such a rule."
-        => "The firewall drops forwarded packets in {chain}, unless a rule accepts them.";
+        "A chain of the host's firewall drops forwarded packets by default, and no rule admits the clients. `chinthe doctor` shows such a rule."
+        => "The firewall drops forwarded clients in `{chain}`.";
     WARN "forwarder.lost" ForwarderLost(error: &'a str)
         "The forwarder has died or hangs. The kernel continues to forward, and the daemon starts another forwarder."
         => "The forwarder is replaced: {error}.";

@@ -251,7 +251,7 @@ mod tests {
         const BOUNDS: &[Duration] = &[Duration::from_millis(100), Duration::from_secs(1)];
         let mut exemplars = Exemplars::default();
         for milliseconds in [750, 500] {
-            let trace = FailoverTrace::of("myweb", "vi_1", 4);
+            let trace = FailoverTrace::of("myweb", 0, "vi_1", 4);
             exemplars.add(
                 &["c_seconds", "z"],
                 Duration::from_millis(milliseconds),
@@ -295,7 +295,7 @@ c_seconds_count{y=\"z\"} 4
     #[test]
     fn open_metrics_has_counters_without_total_the_latest_exemplar_and_an_end() {
         let text = encoded(MetricsFormat::OpenMetrics);
-        let trace = FailoverTrace::of("myweb", "vi_1", 4);
+        let trace = FailoverTrace::of("myweb", 0, "vi_1", 4);
         let exemplar = format!(
             " # {{trace_id=\"{}\",span_id=\"{}\"}} 0.5 ",
             trace.trace, trace.root

@@ -326,7 +326,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add(
         "haproxy_backend_response_errors_total",
         &proxy,
-        sum(&|server| server.traffic().failed()),
+        sum(&|server| response_errors(server)),
         "Connections that servers have reset, or have left without a reply.",
     );
     families.add(
@@ -455,7 +455,7 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
     families.add(
         "haproxy_server_response_errors_total",
         &labels,
-        traffic.failed(),
+        response_errors(server),
         "Connections that the server has reset, or has left without a reply.",
     );
     families.add(
@@ -510,8 +510,16 @@ fn client_aborts(server: &Backend) -> u64 {
     server.traffic().endings[Ending::ClientReset as usize]
 }
 
+fn response_errors(server: &Backend) -> u64 {
+    let endings = server.traffic().endings;
+    [Ending::BackendReset, Ending::ReplyTimeout, Ending::NoReply]
+        .iter()
+        .map(|ending| endings[*ending as usize])
+        .sum()
+}
+
 fn server_aborts(server: &Backend) -> u64 {
-    server.traffic().endings[Ending::BackendReset as usize]
+    server.traffic().resets()
 }
 
 fn attempts(server: &Backend) -> u64 {

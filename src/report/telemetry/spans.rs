@@ -70,6 +70,8 @@ pub struct Tracing {
 /// The takeover to which a span belongs.
 #[derive(Debug, Clone, Copy)]
 pub struct Takeover<'a> {
+    /// See [`FailoverTrace::of`].
+    pub cluster_started: u64,
     /// The VIP's name.
     pub vip: &'a str,
     /// The term of the new holder.
@@ -173,7 +175,12 @@ impl Tracing {
         let Some(phases) = transition.phases else {
             return;
         };
-        let trace = FailoverTrace::of(&self.cluster, takeover.vip, takeover.term);
+        let trace = FailoverTrace::of(
+            &self.cluster,
+            takeover.cluster_started,
+            takeover.vip,
+            takeover.term,
+        );
         let end = SystemTime::now();
         let total = phases.detect + phases.elect + phases.assign + announce;
         let attributes = [
@@ -239,7 +246,12 @@ impl Tracing {
         duration: Duration,
         attributes: &[KeyValue],
     ) {
-        let trace = FailoverTrace::of(&self.cluster, takeover.vip, takeover.term);
+        let trace = FailoverTrace::of(
+            &self.cluster,
+            takeover.cluster_started,
+            takeover.vip,
+            takeover.term,
+        );
         self.span(
             name,
             takeover,

@@ -324,6 +324,7 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
         "Duration of connections that had a backend, counted when they end.",
     );
     if service.is_relayed {
+        families.add("chinthe_service_silent", &[name], service.silent, "Whether all backends that get its clients on this node are silent. Only for proxied TCP.");
         families.add_durations("chinthe_service_first_byte_seconds", &[name], &FIRST_BYTE_BOUNDS, &traffic.first_byte,
             "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
     }
@@ -416,6 +417,8 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     if !service.is_relayed {
         return;
     }
+    families.add("chinthe_backend_silent", &name, backend.silent,
+        "Whether the last 10 clients, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.");
     for (end, connections) in traffic.endings.named() {
         families.add(
             "chinthe_backend_connections_closed_total",

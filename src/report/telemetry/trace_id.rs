@@ -1,7 +1,7 @@
 //! The ids of a failover's trace.
 //!
-//! All nodes derive the same ids from the names of cluster and VIP and from the term, so they need
-//! no message for that.
+//! All nodes derive the same ids from the names of cluster and VIP, from the time of the cluster's
+//! start, and from the term. So a takeover needs no message for that.
 
 use opentelemetry::trace::{SpanId, TraceId};
 
@@ -18,8 +18,9 @@ pub struct FailoverTrace {
 const CONTEXT: &str = "chinthe 2026-11-22 trace of a failover";
 
 impl FailoverTrace {
-    /// The trace of the takeover of a VIP with the given term.
-    pub fn of(cluster: &str, vip: &str, term: u32) -> Self {
+    /// The trace of the takeover of a VIP with the given term. Terms begin again after a restart of all nodes, so
+    /// `started` is when the first node started, in milliseconds since the epoch.
+    pub fn of(cluster: &str, started: u64, vip: &str, term: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         for name in [cluster, vip] {
             // With the length, so that no two pairs of names are the same text.
@@ -27,6 +28,7 @@ impl FailoverTrace {
                 .update(&(name.len() as u64).to_be_bytes())
                 .update(name.as_bytes());
         }
+        hasher.update(&started.to_be_bytes());
         let hash = hasher.update(&term.to_be_bytes()).finalize();
         let bytes = hash.as_bytes();
         let mut trace = [0; 16];
@@ -55,8 +57,8 @@ mod tests {
 
     #[test]
     fn every_node_derives_the_same_ids() {
-        let trace = FailoverTrace::of("myweb", "vi_1", 4);
-        assert_eq!(trace, FailoverTrace::of("myweb", "vi_1", 4));
+        let trace = FailoverTrace::of("myweb", 0, "vi_1", 4);
+        assert_eq!(trace, FailoverTrace::of("myweb", 0, "vi_1", 4));
         assert_eq!(trace.trace.to_string().len(), 32);
         assert_eq!(trace.root.to_string().len(), 16);
     }
@@ -64,7 +66,7 @@ mod tests {
     #[test]
     fn a_traceparent_has_the_length_of_the_standard() {
         assert_eq!(
-            FailoverTrace::of("myweb", "vi_1", 4).traceparent().len(),
+            FailoverTrace::of("myweb", 0, "vi_1", 4).traceparent().len(),
             55
         );
     }

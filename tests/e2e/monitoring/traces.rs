@@ -9,7 +9,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, holds_within};
-use chinthe_report::telemetry::FailoverTrace;
 use serde_json::Value;
 
 use crate::support::cluster::{SEED, file};
@@ -145,19 +144,28 @@ fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
         .start()
 }
 
-/// The term in which a node holds the VIP. It depends on who was ready first.
-fn term_of(scene: &Scene, holder: &str) -> Result<u32, Box<dyn std::error::Error>> {
-    let term = scene.node(holder)?.status()?["vips"][0]["term"].as_u64();
-    Ok(term
-        .and_then(|term| u32::try_from(term).ok())
-        .ok_or("the status has no term")?)
+/// The ids of the trace and of its root, in the status of the node that has just taken the VIP over.
+fn latest_trace(
+    scene: &Scene,
+    holder: &str,
+) -> Result<(String, String), Box<dyn std::error::Error>> {
+    let status = scene.node(holder)?.status()?;
+    let traceparent = status["vips"][0]["traceparent"]
+        .as_str()
+        .unwrap_or_default();
+    match traceparent.split('-').collect::<Vec<_>>()[..] {
+        ["00", trace, root, "01"] => Ok((trace.into(), root.into())),
+        _ => Err(format!("the status has no trace: {status}").into()),
+    }
 }
 
-/// Waits until the trace of `term` has these spans of these nodes with a common root.
-fn await_trace(lab: &Lab, collector: &Collector, term: u32, wanted: &[(&str, &str)]) -> Outcome {
-    let ids = FailoverTrace::of("myweb", "vi_1", term);
-    let trace = ids.trace.to_string();
-    let root = ids.root.to_string();
+/// Waits until a trace has these spans of these nodes with a common root.
+fn await_trace(
+    lab: &Lab,
+    collector: &Collector,
+    (trace, root): (String, String),
+    wanted: &[(&str, &str)],
+) -> Outcome {
     let spans = || -> Vec<_> {
         collector
             .spans()
@@ -179,7 +187,7 @@ fn await_trace(lab: &Lab, collector: &Collector, term: u32, wanted: &[(&str, &st
         told(&spans()).is_superset(&wanted)
     });
     let spans = spans();
-    eprintln!("the trace of term {term}: {:?}", told(&spans));
+    eprintln!("the trace {trace}: {:?}", told(&spans));
     complete?;
     let (roots, children): (Vec<_>, Vec<_>) =
         spans.iter().partition(|span| span["Name"] == "failover");
@@ -205,8 +213,7 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
         .start()?;
     let scene = Scene::watch(lab)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    let term = term_of(&scene, "ha2")?;
-    let trace = FailoverTrace::of("myweb", "vi_1", term);
+    let (trace, root) = latest_trace(&scene, "ha2")?;
     for name in ["ha2", "ha3"] {
         let node = scene.node(name)?;
         let vip = || {
@@ -217,17 +224,13 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
         scene
             .lab
             .wait_for(&format!("{name} to name the trace"), PATIENCE, || {
-                vip()["traceparent"] == trace.traceparent() && vip()["term"] == term
+                vip()["traceparent"] == format!("00-{trace}-{root}-01")
             })?;
         let events: Value = serde_json::from_str(&node.get("/api/v1/events")?)?;
         let told = events["events"]
             .as_array()
             .and_then(|all| all.iter().rfind(|e| e["event"] == "vip.moved"));
-        assert_eq!(
-            told.ok_or("it hasn't told")?["trace_id"],
-            trace.trace.to_string(),
-            "{events}"
-        );
+        assert_eq!(told.ok_or("it hasn't told")?["trace_id"], trace, "{events}");
     }
     Ok(())
 }
@@ -250,7 +253,7 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     ];
     let of_ha2 = phases.map(|name| (name, "ha2"));
     let crash = [&of_ha2[..], &[("observe", "ha3"), ("observe", "ha4")]].concat();
-    await_trace(&scene.lab, &collector, term_of(&scene, "ha2")?, &crash)?;
+    await_trace(&scene.lab, &collector, latest_trace(&scene, "ha2")?, &crash)?;
 
     // An override is a span of the receiving node, with the driver's work as a child.
     scene
@@ -276,7 +279,12 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha4", |lab| lab.node("ha2")?.terminate())?;
     let of_ha4 = phases.map(|name| (name, "ha4"));
     let planned = [&of_ha4[..], &[("release", "ha2"), ("observe", "ha3")]].concat();
-    await_trace(&scene.lab, &collector, term_of(&scene, "ha4")?, &planned)?;
+    await_trace(
+        &scene.lab,
+        &collector,
+        latest_trace(&scene, "ha4")?,
+        &planned,
+    )?;
     let counted = |stage: &str| {
         let series = format!("chinthe_trace_spans_total{{stage=\"{stage}\"}}");
         scene

@@ -45,6 +45,8 @@ struct Pair {
     own: Snapshot,
     other: Option<Advertisement>,
     sequence: u64,
+    traffic: TrafficWatch,
+    counters: Counters,
 }
 
 impl Pair {
@@ -103,6 +105,8 @@ impl Pair {
             own,
             other: Some(other),
             sequence: 0,
+            traffic: TrafficWatch::default(),
+            counters: Counters::default(),
         };
         pair.set_link(LinkState::Up);
         pair.handle(Input::Listening {
@@ -195,12 +199,40 @@ impl Pair {
         });
     }
 
+    fn found(&self) -> Vec<Problem> {
+        find(&self.own, &self.traffic, &Counters::default())
+    }
+
     fn problems(&self) -> Vec<ProblemText> {
-        let found = find(&self.own, &TrafficWatch::default(), &Counters::default());
-        found
+        self.found()
             .iter()
             .map(|problem| problem.describe("ha1"))
             .collect()
+    }
+
+    /// For each of these seconds, a backend leaves so many connections without a reply, and sends so
+    /// many bytes.
+    fn relay(&mut self, backend: &str, seconds: u64, unanswered: u64, bytes: u64) {
+        for _ in 0..seconds {
+            let counted = self
+                .counters
+                .backends
+                .entry(backend_id("myweb", backend))
+                .or_default();
+            counted.unanswered += unanswered;
+            counted.bytes.sent += bytes;
+            self.run_for(1);
+            let config = &self.own.node.config;
+            self.traffic.update(config, &self.counters, self.own.now);
+            self.traffic.forget_unused(&self.own.core, config, "ha1");
+        }
+    }
+
+    fn first_line(&self) -> String {
+        self.own
+            .status(&self.counters, &self.found(), self.own.now)
+            .verdict()
+            .1
     }
 
     fn messages(&self) -> Vec<String> {
@@ -512,10 +544,95 @@ fn a_client_reads_the_whole_status_from_the_json() {
         .entry(backend_id("myweb", "web2"))
         .or_default()
         .connect_failures[2] = 4;
-    let status = pair.own.status(&counters, pair.problems(), pair.own.now);
+    let status = pair.own.status(&counters, &pair.found(), pair.own.now);
     let json = serde_json::to_string(&status).expect("JSON has all types");
     assert_eq!(
         serde_json::from_str::<Status>(&json).expect("it is a status"),
         status
     );
+}
+
+#[test]
+fn a_backend_is_silent_after_ten_clients_in_ten_seconds_and_until_its_next_byte() {
+    let mut pair = Pair::new();
+    pair.relay("web1", 1, 500, 0);
+    pair.relay("web1", 20, 0, 0);
+    assert_eq!(pair.kinds(), [""; 0], "one burst");
+    pair.relay("web1", 20, 5, 1);
+    assert_eq!(pair.kinds(), [""; 0], "other clients get replies");
+    for _ in 0..9 {
+        pair.relay("web1", 1, 1, 0);
+        pair.relay("web1", 2, 0, 0);
+    }
+    assert_eq!(pair.kinds(), [""; 0], "nine clients");
+    pair.relay("web1", 1, 1, 0);
+    assert_eq!(pair.kinds(), ["backend_silent"]);
+    assert_eq!(pair.first_line(), "`ha1` holds `vi_1`. There is 1 problem.");
+    pair.relay("web2", 11, 1, 0);
+    assert_eq!(pair.first_line(), "No backend replies: `myweb`.");
+    pair.relay("web1", 1, 0, 1);
+    assert_eq!(
+        pair.messages(),
+        ["`myweb/web2` has sent no reply to the last 10 clients of `ha1`"]
+    );
+}
+
+#[test]
+fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
+    let mut pair = Pair::with(&[("path_check = false", "path_check = false\nreplies = false")]);
+    pair.relay("web1", 11, 1, 0);
+    assert_eq!(pair.kinds(), [""; 0]);
+
+    let mut pair = Pair::new();
+    pair.relay("web1", 11, 1, 0);
+    pair.set("web1", OverrideValue::State(AdminState::Drain));
+    pair.relay("web1", 1, 0, 0);
+    assert_eq!(pair.kinds(), [""; 0]);
+    pair.relay("web2", 11, 1, 0);
+    assert_eq!(pair.kinds(), ["service_silent", "backend_silent"]);
+    pair.set_link(LinkState::WithoutAddress);
+    pair.relay("web2", 1, 0, 0);
+    assert!(!pair.kinds().contains(&"backend_silent"));
+}
+
+#[test]
+fn a_backend_that_got_no_client_is_not_blamed() {
+    let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
+    let Snapshot { incidents, now, .. } = &mut pair.own;
+    incidents.record_failed_connect(backend_id("myweb", "web1"), *now);
+    incidents.record_turned_away(service_id("myweb"), *now);
+    assert_eq!(
+        pair.messages(),
+        [
+            "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried"
+        ]
+    );
+    assert_eq!(pair.first_line(), "No usable backend: `myweb`.");
+}
+
+#[test]
+fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
+    use chinthe_report::status::{CheckedPath, Outage, PathError, PathFault};
+    let pair = Pair::new();
+    let mut vips = pair.own.status(&pair.counters, &[], pair.own.now).vips;
+    vips[0].path_checks = [("ha2".into(), Verdict::Down), ("ha3".into(), Verdict::Down)].into();
+    let fails = |service: &str| Problem::PathFails {
+        fault: PathFault::Check {
+            service: service.into(),
+            address: ([192, 168, 56, 69], 80).into(),
+            path: CheckedPath::Vip {
+                vip: "vi_1".into(),
+                member: "ha1".into(),
+            },
+            error: PathError::Silent,
+        },
+    };
+    let config = &pair.own.node.config;
+    let outage =
+        |problems| crate::report::outages::of_service(&config.services[0], config, &vips, problems);
+    let (own, other) = (fails("myweb"), fails("db"));
+    let by_one = [("ha2", &own), ("ha3", &other)];
+    let by_both = [("ha2", &own), ("ha3", &own)];
+    assert_eq!(outage(&by_one), None);
+    assert_eq!(outage(&by_both), Some(Outage::PortClosed));
 }

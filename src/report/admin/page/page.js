@@ -85,6 +85,7 @@ function drawPlots() {
     if (!points.length || now - points.at(-1).time > 0.9) points.push({ time: now, total });
     while (points.length && now - points[0].time > PLOT_SECONDS) points.shift();
     samples.set(svg.dataset.plot, points);
+    svg.classList.toggle('idle', points[0].total === total);
     if (points.length < 2) continue;
     const rates = points.slice(1).map((point, index) => {
       const before = points[Math.max(0, index + 1 - RATE_SAMPLES)];

@@ -29,6 +29,11 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
                     }
                     @if let Some(shares) = vip.shares_text() { p.more { "shares: " (shares) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
+                    @for service in &status.services {
+                        @if let Some(outage) = service.outage.filter(|_| status.vips.len() == 1) {
+                            p.outage { (outage.text()) ": " strong { (service.name) } }
+                        }
+                    }
                     (move_button(vip, overrides))
                 }
             }
@@ -67,9 +72,9 @@ pub(super) fn nodes(status: &Status) -> Markup {
                                 td.action { (state_buttons("node", &member.name)) }
                                 td { (member_state(member)) }
                                 @for vip in &status.vips { (priority(vip, member)) }
-                                td { (member.address) }
-                                td { (or_dash(&member.version)) }
-                                td { code title=(member.config) { (or_dash(member.config.get(..8).unwrap_or(&member.config))) } }
+                                td data-label="Address" { (member.address) }
+                                td data-label="Version" { (or_dash(&member.version)) }
+                                td data-label="Configuration" { code title=(member.config) { (or_dash(member.config.get(..8).unwrap_or(&member.config))) } }
                             }
                         }
                     }
@@ -106,7 +111,7 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
     html! {
         @match vip.candidates.iter().find(|candidate| candidate.node == member.name) {
             Some(candidate) => {
-                td.holds[holds].conflict[also_holds].ineligible[!candidate.eligible] title=[base] {
+                td.holds[holds].conflict[also_holds].ineligible[!candidate.eligible] title=[base] data-label=(vip.name) {
                     b { (candidate.effective_priority) }
                     @if holds || also_holds { " holder" }
                     @else if candidate.eligible { " backup" }
@@ -131,11 +136,11 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
             }
         };
     }
+    let rejected = service.traffic.turned_away();
     let mut backends: Vec<&Backend> = service.backends.iter().collect();
     backends.sort_by_cached_key(|backend| {
         let is_down = backend.health == Verdict::Down && !backend.has_other_role;
-        let is_well =
-            !is_down && !fails_clients(service, backend, status) && !backend.is_disputed();
+        let is_well = !is_down && !is_silent(service, backend, status) && !backend.is_disputed();
         (is_well, backend.admin == AdminState::Ready)
     });
     let (shown, folded) = backends.split_at(backends.len().min(BACKENDS));
@@ -149,12 +154,16 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
         section.service aria-labelledby=(title) {
             div.title {
                 h2 id=(title) { (service.name) }
+                span.address { (service.listen_text()) }
+                @if let Some(outage) = service.outage { span.bad { (outage.text()) } }
                 p.load {
                     b { (up(&backends)) " of " (backends.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
+                    @if let Some(limit) = service.connections_limit { " (at most " (limit) " on a node)" }
                     @if let Some(total) = total {
                         // The script replaces the total by the rate.
                         ", " b data-rate=(service.name) data-live="" { (total) } span data-live="" { " in total" }
                     }
+                    @if rejected > 0 { ", " span.differs { (rejected) " rejected by this node" } }
                 }
                 svg.plot data-plot=(service.name) data-total=[total] data-live=""
                     viewBox="0 0 120 24" preserveAspectRatio="none" role="img"
@@ -171,10 +180,10 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
     }
 }
 
-/// Whether a node reports that the backend resets connections, or leaves them without a reply.
-fn fails_clients(service: &Service, backend: &Backend, status: &Status) -> bool {
+/// Whether a node reports that the backend is silent.
+fn is_silent(service: &Service, backend: &Backend, status: &Status) -> bool {
     status.problems.iter().any(|problem| {
-        problem.kind == ProblemKind::ConnectionsFail
+        problem.kind == ProblemKind::BackendSilent
             && problem.subject.split_once('/') == Some((&service.name, &backend.name))
     })
 }
@@ -185,59 +194,63 @@ fn backend_table(
     status: &Status,
     now: Timestamp,
 ) -> Markup {
-    let has_view_columns = status.members.len() <= MAX_VIEW_COLUMNS;
+    // Columns with equal verdicts would only push the numbers out of view.
+    let is_unanimous =
+        |backend: &&Backend| backend.views.values().all(|view| *view == backend.health);
+    let has_view_columns =
+        status.members.len() <= MAX_VIEW_COLUMNS && !backends.iter().all(is_unanimous);
     html! {
-        table {
+        table.backends {
             thead {
                 tr {
-                    th scope="col" { "Backend" }
+                    th.name scope="col" { "Backend" }
                     th.action scope="col" { "Actions" }
-                    th scope="col" { "Health" }
+                    th.health scope="col" { "Health" }
                     @if has_view_columns {
                         @for node in &status.members { th scope="col" { small { "checked by" } br; (node.name) } }
                     } @else {
-                        th scope="col" { "Checked by all nodes" }
+                        th scope="col" { small { "checked by" } br; "All nodes" }
                     }
                     th scope="col" { "Admin" }
                     th scope="col" { "Weight" }
                     th scope="col" { small { "all nodes" } br; "Open" }
-                    @for name in ["Total", "Failed", "In", "Out", "First byte"] {
+                    @for name in ["Total", "No reply", "Resets", "In", "Out", "First byte"] {
                         th scope="col" { small { "this node" } br; (name) }
                     }
-                    th scope="col" { "Address" }
                 }
             }
             tbody {
                 @for backend in backends {
                     tr {
-                        th scope="row" { (backend.name) }
+                        th scope="row" {
+                            (backend.name)
+                            div.address { (backend.address_text()) }
+                            @for endpoint in &backend.endpoints {
+                                div.address { (endpoint.address) " " (health(endpoint.health)) }
+                            }
+                        }
                         td.action { (state_buttons("backend", &format!("{}/{}", service.name, backend.name))) }
-                        td {
+                        td.health {
                             @if backend.has_other_role { span.off { "other role" } } @else { (health(backend.health)) }
                             @if let Some(since) = backend.down_since { " for " (duration(since, now)) }
-                            @if fails_clients(service, backend, status) { " " span.differs { "clients fail" } }
+                            @if is_silent(service, backend, status) { " " span.differs { "no replies" } }
                             @if backend.is_disputed() { " " span.differs { "cluster: " (backend.agreed.as_str()) } }
                             @if let Some(reason) = &backend.reason { " " small { (reason) } }
                         }
                         @if has_view_columns {
                             @for node in &status.members { (view(backend, &node.name)) }
                         } @else {
-                            td { (view_counts(backend)) }
+                            td data-label="Nodes" { (view_counts(backend)) }
                         }
-                        td { (admin_state(backend.admin)) }
-                        td { (backend.weight) }
-                        td { (backend.cluster_connections()) }
-                        td { (backend.connections_total.unwrap_or(0)) }
-                        td { (backend.traffic().failed()) }
-                        td { (bytes_text(backend.traffic().bytes.received)) }
-                        td { (bytes_text(backend.traffic().bytes.sent)) }
-                        td { (reply_time_text(backend.traffic().mean_reply_time())) }
-                        td {
-                            (backend.address_text())
-                            @for endpoint in &backend.endpoints {
-                                div { (endpoint.address) " " (health(endpoint.health)) }
-                            }
-                        }
+                        td data-label="Admin" { (admin_state(backend.admin)) }
+                        td data-label="Weight" { (backend.weight) }
+                        td data-label="Open" { (backend.cluster_connections()) }
+                        td data-label="Total" { (backend.connections_total.unwrap_or(0)) }
+                        td data-label="No reply" { (backend.traffic().unanswered) }
+                        td data-label="Resets" { (backend.traffic().resets()) }
+                        td data-label="In" { (bytes_text(backend.traffic().bytes.received)) }
+                        td data-label="Out" { (bytes_text(backend.traffic().bytes.sent)) }
+                        td data-label="First byte" { (reply_time_text(backend.traffic().mean_reply_time())) }
                     }
                 }
             }
@@ -263,8 +276,8 @@ fn differs(view: Verdict, backend: &Backend) -> bool {
 fn view(backend: &Backend, node: &str) -> Markup {
     html! {
         @match backend.views.get(node) {
-            Some(view) => td.odd[differs(*view, backend)] { (health(*view)) },
-            None => td { "–" },
+            Some(view) => td.odd[differs(*view, backend)] data-label=(node) { (health(*view)) },
+            None => td data-label=(node) { "–" },
         }
     }
 }

@@ -199,7 +199,7 @@ fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m BackendCounters {
 }
 
 fn trace() -> FailoverTrace {
-    FailoverTrace::of("myweb", "vi_2", 4)
+    FailoverTrace::of("myweb", 0, "vi_2", 4)
 }
 
 fn transition(phases: Option<Phases>) -> Transition {

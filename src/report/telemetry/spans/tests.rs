@@ -52,6 +52,7 @@ fn transition(to: VipState) -> Transition {
 }
 
 const TAKEOVER: Takeover<'static> = Takeover {
+    cluster_started: 0,
     vip: "vi_1",
     term: 4,
     from: Some("ha1"),
@@ -76,7 +77,7 @@ fn the_spans_of_all_nodes_are_one_trace_with_one_root() {
     );
     other.observe(&TAKEOVER, Duration::from_millis(180));
 
-    let trace = FailoverTrace::of("myweb", "vi_1", 4);
+    let trace = FailoverTrace::of("myweb", 0, "vi_1", 4);
     let all: Vec<SpanData> = [at_new, at_old, at_other]
         .iter()
         .flat_map(exported)

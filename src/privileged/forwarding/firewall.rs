@@ -1,0 +1,342 @@
+//! Whether the host's firewall admits the clients that the kernel forwards.
+//!
+//! This is no interpreter of rulesets. It takes each forward chain that drops by default, and looks
+//! for one rule that accepts a client's first packet, and one that accepts the backend's reply. It
+//! knows the conditions of the rules that `chinthe doctor` prints, and of those that ufw, firewalld and
+//! Docker begin with. It ignores the order of the rules, and all that drop only some packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use serde::{Deserialize, Serialize};
+
+use crate::netlink::{forward_rules, octets};
+use chinthe_config::interfaces::{self, Interface};
+use chinthe_config::{Announce, Config, Service};
+use chinthe_core::paths::addresses_at;
+
+/// The bits of `ct state`, and those of `ct status` for SNAT and DNAT.
+pub(crate) const ESTABLISHED: u32 = 1 << 1;
+const NEW: u32 = 1 << 3;
+const TRANSLATED: u32 = 1 << 4 | 1 << 5;
+
+/// Whether a firewall lets clients through.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Admission {
+    /// No rule accepts them.
+    Dropped,
+    /// A rule may accept them. It has a condition that is not known here, such as their address.
+    Uncertain,
+    /// A rule accepts them.
+    Admitted,
+}
+
+/// The program that has made a chain, as far as the names of the chains show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants are names of programs")]
+pub enum Manager {
+    Ufw,
+    Firewalld,
+    Docker,
+    Iptables,
+    Nftables,
+}
+
+/// A forward chain that drops all packets that no rule accepts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DroppingChain {
+    /// Family, table and chain, as `nft` takes them.
+    pub name: String,
+    /// Whose commands add a rule that lasts.
+    pub manager: Manager,
+    /// The kernel's number for `inet`, `ip` or `ip6`.
+    pub(crate) family: u8,
+    /// The conditions of each rule that accepts, after those of the jumps that lead to it.
+    pub(crate) accepting: Vec<Vec<Condition>>,
+}
+
+/// What a rule demands of a packet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Condition {
+    /// The first bytes of a field, after `mask`, are from `first` to `last`. Or they are not.
+    Range {
+        field: Field,
+        /// Empty for all bits.
+        mask: Vec<u8>,
+        first: Vec<u8>,
+        last: Vec<u8>,
+        is_negated: bool,
+    },
+    Unknown,
+}
+
+/// A property of a packet, with the bytes that the kernel compares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Field {
+    InputName,
+    OutputName,
+    InputIndex,
+    OutputIndex,
+    Family,
+    Protocol,
+    /// The IP header from this offset on.
+    Header(u32),
+    DestinationPort,
+    State,
+    Status,
+}
+
+/// A packet of a forwarded connection.
+struct Packet<'a> {
+    /// The interfaces, if they are known.
+    input: Option<&'a str>,
+    output: Option<&'a str>,
+    backend: SocketAddr,
+    is_reply: bool,
+}
+
+impl Packet<'_> {
+    fn family(&self) -> u8 {
+        (if self.backend.is_ipv4() {
+            libc::NFPROTO_IPV4
+        } else {
+            libc::NFPROTO_IPV6
+        }) as u8
+    }
+
+    /// `None` if the field differs between clients.
+    fn field(&self, field: Field) -> Option<Vec<u8>> {
+        let index = |name: &str| nix::net::if_::if_nametoindex(name).ok();
+        let name = |name: &str| [name.as_bytes(), &[0; libc::IFNAMSIZ]].concat();
+        let to_backend = (!self.is_reply).then_some(self.backend);
+        // The offsets are those of RFC 791 section 3.1 and RFC 8200 section 3.
+        Some(match (field, self.backend.is_ipv4()) {
+            (Field::InputName, _) => name(self.input?),
+            (Field::OutputName, _) => name(self.output?),
+            (Field::InputIndex, _) => index(self.input?)?.to_ne_bytes().into(),
+            (Field::OutputIndex, _) => index(self.output?)?.to_ne_bytes().into(),
+            (Field::Family, _) => vec![self.family()],
+            (Field::Protocol, _) | (Field::Header(9), true) | (Field::Header(6), false) => {
+                vec![libc::IPPROTO_TCP as u8]
+            }
+            (Field::Header(16), true) | (Field::Header(24), false) => octets(to_backend?.ip()),
+            (Field::Header(_), _) => return None,
+            (Field::DestinationPort, _) => to_backend?.port().to_be_bytes().into(),
+            (Field::State, _) => (if self.is_reply { ESTABLISHED } else { NEW })
+                .to_ne_bytes()
+                .into(),
+            (Field::Status, _) => TRANSLATED.to_ne_bytes().into(),
+        })
+    }
+
+    fn meets(&self, condition: &Condition) -> Admission {
+        let Condition::Range {
+            field,
+            mask,
+            first,
+            last,
+            is_negated,
+        } = condition
+        else {
+            return Admission::Uncertain;
+        };
+        let Some(mut bytes) = self
+            .field(*field)
+            .filter(|bytes| bytes.len() >= first.len())
+        else {
+            return Admission::Uncertain;
+        };
+        bytes.truncate(first.len());
+        for (byte, mask) in bytes.iter_mut().zip(mask) {
+            *byte &= mask;
+        }
+        if (first..=last).contains(&&bytes) == *is_negated {
+            Admission::Dropped
+        } else {
+            Admission::Admitted
+        }
+    }
+
+    /// The result of the chain's best rule.
+    fn passes(&self, chain: &DroppingChain) -> Admission {
+        if ![libc::NFPROTO_INET as u8, self.family()].contains(&chain.family) {
+            return Admission::Admitted;
+        }
+        let by_rule = |conditions: &Vec<Condition>| {
+            let results = conditions.iter().map(|condition| self.meets(condition));
+            results.min().unwrap_or(Admission::Admitted)
+        };
+        chain
+            .accepting
+            .iter()
+            .map(by_rule)
+            .max()
+            .unwrap_or(Admission::Dropped)
+    }
+}
+
+/// A chain that doesn't surely admit the clients of some backends.
+#[derive(Debug)]
+pub struct Obstruction<'a> {
+    /// The chain.
+    pub chain: &'a DroppingChain,
+    /// The worst result of these backends.
+    pub admission: Admission,
+    /// The addresses of these backends.
+    pub backends: Vec<SocketAddr>,
+}
+
+/// The forward chains of this host that drop by default.
+#[derive(Debug, Default)]
+pub struct ForwardFirewall {
+    chains: Vec<DroppingChain>,
+    interfaces: Vec<Interface>,
+    /// The result of each chain, by the clients' interface and the backend. Each takes some system calls.
+    results: BTreeMap<(Option<String>, SocketAddr), Vec<Admission>>,
+}
+
+impl ForwardFirewall {
+    /// Reads the chains from the kernel, which needs `CAP_NET_ADMIN`. Those of iptables-legacy are
+    /// not visible.
+    pub fn read() -> io::Result<Self> {
+        forward_rules::dropping_chains().map(Self::new)
+    }
+
+    /// For chains that the forwarder has reported.
+    pub fn new(chains: Vec<DroppingChain>) -> Self {
+        let mut firewall = Self {
+            chains,
+            ..Self::default()
+        };
+        firewall.forget_routes();
+        firewall
+    }
+
+    /// Has to be called when the host's addresses have changed.
+    pub fn forget_routes(&mut self) {
+        self.results.clear();
+        if !self.chains.is_empty() {
+            self.interfaces = interfaces::list();
+        }
+    }
+
+    /// The chains of `node`, which is this host, that may keep the clients of a service from
+    /// `backends`.
+    pub fn obstructions(
+        &mut self,
+        config: &Config,
+        node: &str,
+        service: &Service,
+        backends: impl IntoIterator<Item = SocketAddr>,
+    ) -> Vec<Obstruction<'_>> {
+        /// Backends with names can have other addresses all the time.
+        const MAX_RESULTS: usize = 100_000;
+
+        if self.chains.is_empty() {
+            return Vec::new();
+        }
+        if self.results.len() > MAX_RESULTS {
+            self.results.clear();
+        }
+        let entrances = entrances(config, node, service);
+        let mut found = BTreeMap::new();
+        for backend in backends {
+            // The kernel has no NAT between the IP versions.
+            for (input, _) in entrances
+                .iter()
+                .filter(|(_, is_ipv4)| *is_ipv4 == backend.is_ipv4())
+            {
+                let judge = || {
+                    judge(
+                        &self.chains,
+                        input.as_deref(),
+                        exit(&self.interfaces, backend.ip()),
+                        backend,
+                    )
+                };
+                let results = self
+                    .results
+                    .entry((input.clone(), backend))
+                    .or_insert_with(judge);
+                for (index, &admission) in results.iter().enumerate() {
+                    if admission == Admission::Admitted {
+                        continue;
+                    }
+                    let obstruction = found.entry(index).or_insert(Obstruction {
+                        chain: &self.chains[index],
+                        admission,
+                        backends: Vec::new(),
+                    });
+                    obstruction.admission = obstruction.admission.min(admission);
+                    obstruction.backends.push(backend);
+                }
+            }
+        }
+        found.into_values().collect()
+    }
+}
+
+/// The result of each chain for a client on the interface `input`, and a backend on `output`.
+fn judge(
+    chains: &[DroppingChain],
+    input: Option<&str>,
+    output: Option<&str>,
+    backend: SocketAddr,
+) -> Vec<Admission> {
+    let request = Packet {
+        input,
+        output,
+        backend,
+        is_reply: false,
+    };
+    let reply = Packet {
+        input: output,
+        output: input,
+        backend,
+        is_reply: true,
+    };
+    chains
+        .iter()
+        .map(|chain| request.passes(chain).min(reply.passes(chain)))
+        .collect()
+}
+
+/// The interfaces on which the clients of a service arrive, each with whether they have IPv4. The
+/// interface is unknown for a VIP with a route.
+fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option<String>, bool)> {
+    let mut entrances = BTreeSet::new();
+    for vip in &config.vips {
+        let interface = vip
+            .interface
+            .on(node)
+            .filter(|_| vip.announce == Announce::Arp);
+        for address in &vip.addresses {
+            if addresses_at(address.ip, &service.listen).next().is_some() {
+                entrances.insert((interface.cloned(), address.ip.is_ipv4()));
+            }
+        }
+    }
+    entrances
+}
+
+/// The interface toward `destination`: the one that has the source address of its route.
+fn exit(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
+    let socket = UdpSocket::bind(if destination.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    })
+    .ok()?;
+    // This sends nothing, so any port will do.
+    socket.connect((destination, 9)).ok()?;
+    let source = socket.local_addr().ok()?.ip();
+    let has_source =
+        |interface: &&Interface| interface.addresses.iter().any(|own| own.addr() == source);
+    // A former holder has the VIP on its loopback interface.
+    let interface = interfaces
+        .iter()
+        .find(has_source)
+        .filter(|interface| interface.name != "lo")?;
+    interface.name.split(':').next()
+}

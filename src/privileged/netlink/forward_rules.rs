@@ -1,0 +1,286 @@
+//! Reads the rules that accept packets in the forward chains of the host's firewall. The numbers are
+//! those of the kernel's `linux/netfilter/nf_tables.h`, `xt_conntrack.h` and `xt_tcpudp.h`.
+
+use std::io;
+
+use super::drops::{Chain, MAX_RULES, chains, text};
+use super::nf_tables::FORWARD;
+use super::uapi::*;
+use super::{attributes, number};
+use crate::forwarding::firewall::{Condition, DroppingChain, ESTABLISHED, Field, Manager};
+
+/// Kubernetes has tens of thousands of rules. What is beyond these limits may accept anything.
+const MAX_VISITED_CHAINS: usize = 60;
+const MAX_ACCEPTING_RULES: usize = 400;
+
+const NFTA_MATCH_INFO: u16 = 3;
+
+/// What a rule does with the packets that meet its conditions.
+#[derive(Debug, PartialEq, Eq)]
+enum Action {
+    Continue,
+    Accept,
+    Drop,
+    Return,
+    Jump(String),
+}
+
+/// The forward chains of other programs that drop by their policy, or by a rule without conditions.
+pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
+    let mut dropping = Vec::new();
+    for chain in chains()? {
+        if chain.hook != FORWARD || chain.table.starts_with("chinthe") {
+            continue;
+        }
+        let mut search = Search {
+            base: &chain,
+            visited: Vec::new(),
+            accepting: Vec::new(),
+        };
+        let last_action = search.read(&chain.name, &[])?;
+        if chain.drops_by_default || last_action == Action::Drop {
+            let family = match i32::from(chain.family) {
+                libc::NFPROTO_IPV4 => "ip",
+                libc::NFPROTO_IPV6 => "ip6",
+                _ => "inet",
+            };
+            dropping.push(DroppingChain {
+                name: format!("{family} {} {}", chain.table, chain.name),
+                manager: search.manager(),
+                family: chain.family,
+                accepting: search.accepting,
+            });
+        }
+    }
+    Ok(dropping)
+}
+
+struct Search<'a> {
+    base: &'a Chain,
+    visited: Vec<String>,
+    accepting: Vec<Vec<Condition>>,
+}
+
+impl Search<'_> {
+    /// Collects the accepting rules of a chain that gets the packets which meet `outer`. Returns the
+    /// action of the rule that ends the chain for all packets, if there is one.
+    fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
+        let unread = [outer, &[Condition::Unknown]].concat();
+        if self.visited.len() >= MAX_VISITED_CHAINS || self.accepting.len() >= MAX_ACCEPTING_RULES {
+            self.accepting.push(unread);
+            return Ok(Action::Continue);
+        }
+        self.visited.push(name.to_owned());
+        let rules = self.base.rules_of(name)?;
+        for rule in &rules {
+            let (conditions, action) = read_rule(rule);
+            match action {
+                Action::Accept => self.accepting.push([outer, &conditions].concat()),
+                Action::Jump(next) => {
+                    let last_action = self.read(&next, &[outer, &conditions].concat())?;
+                    if conditions.is_empty() && last_action == Action::Drop {
+                        return Ok(last_action);
+                    }
+                }
+                Action::Drop | Action::Return if conditions.is_empty() => return Ok(action),
+                Action::Drop | Action::Return | Action::Continue => {}
+            }
+        }
+        if rules.len() >= MAX_RULES {
+            self.accepting.push(unread);
+        }
+        Ok(Action::Continue)
+    }
+
+    fn manager(&self) -> Manager {
+        let has = |prefix| self.visited.iter().any(|name| name.starts_with(prefix));
+        match (&*self.base.table, &*self.base.name) {
+            ("firewalld", _) => Manager::Firewalld,
+            ("filter", "FORWARD") if has("ufw") => Manager::Ufw,
+            ("filter", "FORWARD") if has("DOCKER") => Manager::Docker,
+            ("filter", "FORWARD") if i32::from(self.base.family) != libc::NFPROTO_INET => {
+                Manager::Iptables
+            }
+            _ => Manager::Nftables,
+        }
+    }
+}
+
+/// The conditions and the action of a rule. `nft` and `iptables` load a field, may mask it, and
+/// compare it, before they load the next one. So the registers need no attention.
+fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
+    let lists = attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
+    let mut conditions = Vec::new();
+    let mut action = Action::Continue;
+    let mut field = None;
+    let mut mask = Vec::new();
+    let mut has_set_of_states = false;
+    for expression in lists.flat_map(|list| attributes(list, NFTA_LIST_ELEM)) {
+        let data = attributes(expression, NFTA_EXPR_DATA)
+            .next()
+            .unwrap_or_default();
+        let name = text(expression, NFTA_EXPR_NAME).unwrap_or_default();
+        match name.as_str() {
+            "counter" | "log" => {}
+            "meta" | "payload" | "ct" => {
+                field = read_field(&name, data);
+                mask.clear();
+            }
+            "bitwise" => mask = value(data, NFTA_BITWISE_MASK).unwrap_or_default(),
+            "cmp" | "range" => {
+                let condition = field.and_then(|field| read_comparison(&name, data, field, &mask));
+                conditions.push(condition.unwrap_or(Condition::Unknown));
+            }
+            "lookup" => {
+                has_set_of_states = field == Some(Field::State);
+                conditions.push(Condition::Unknown);
+                // A map whose values go to the register 0 has verdicts.
+                if number(data, NFTA_LOOKUP_DREG) == Some(0) {
+                    action = Action::Accept;
+                }
+            }
+            "match" => conditions.extend(read_match(data).unwrap_or(vec![Condition::Unknown])),
+            "immediate" => action = read_verdict(data).unwrap_or(action),
+            "reject" => action = Action::Drop,
+            "target" if text(data, NFTA_TARGET_NAME).is_some_and(|name| name == "REJECT") => {
+                action = Action::Drop;
+            }
+            "target" => {}
+            _ => {
+                field = None;
+                conditions.push(Condition::Unknown);
+            }
+        }
+    }
+    // Sets are not read. A chain that drops by default has no rule for all new connections, so
+    // `ct state { … } accept` on its own is the usual rule for established ones.
+    if has_set_of_states && conditions.len() == 1 {
+        conditions = vec![has_state(ESTABLISHED, true)];
+    }
+    (conditions, action)
+}
+
+fn read_field(expression: &str, data: &[u8]) -> Option<Field> {
+    Some(match expression {
+        "meta" => match number(data, NFTA_META_KEY)? as i32 {
+            libc::NFT_META_IIF => Field::InputIndex,
+            libc::NFT_META_OIF => Field::OutputIndex,
+            libc::NFT_META_IIFNAME => Field::InputName,
+            libc::NFT_META_OIFNAME => Field::OutputName,
+            libc::NFT_META_NFPROTO => Field::Family,
+            libc::NFT_META_L4PROTO => Field::Protocol,
+            _ => return None,
+        },
+        "ct" => match number(data, NFTA_CT_KEY)? as i32 {
+            libc::NFT_CT_STATE => Field::State,
+            libc::NFT_CT_STATUS => Field::Status,
+            _ => return None,
+        },
+        _ => match (
+            number(data, NFTA_PAYLOAD_BASE)? as i32,
+            number(data, NFTA_PAYLOAD_OFFSET)?,
+        ) {
+            (libc::NFT_PAYLOAD_NETWORK_HEADER, offset) => Field::Header(offset),
+            (libc::NFT_PAYLOAD_TRANSPORT_HEADER, 2) => Field::DestinationPort,
+            _ => return None,
+        },
+    })
+}
+
+fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> Option<Condition> {
+    let (first, last, is_negated) = if expression == "range" {
+        let is_negated = number(data, NFTA_RANGE_OP)? as i32 == libc::NFT_CMP_NEQ;
+        (
+            value(data, NFTA_RANGE_FROM_DATA)?,
+            value(data, NFTA_RANGE_TO_DATA)?,
+            is_negated,
+        )
+    } else {
+        let bytes = value(data, NFTA_CMP_DATA)?;
+        let filled = |byte| vec![byte; bytes.len()];
+        match number(data, NFTA_CMP_OP)? as i32 {
+            libc::NFT_CMP_EQ => (bytes.clone(), bytes, false),
+            libc::NFT_CMP_NEQ => (bytes.clone(), bytes, true),
+            libc::NFT_CMP_LTE => (filled(0), bytes, false),
+            libc::NFT_CMP_GTE => (bytes.clone(), filled(u8::MAX), false),
+            _ => return None,
+        }
+    };
+    Some(Condition::Range {
+        field,
+        mask: mask.into(),
+        first,
+        last,
+        is_negated,
+    })
+}
+
+/// The conditions of an extension of iptables.
+fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
+    let info = attributes(data, NFTA_MATCH_INFO).next()?;
+    let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+    match text(data, NFTA_TARGET_NAME)?.as_str() {
+        "comment" => Some(Vec::new()),
+        // `struct xt_conntrack_mtinfo3`
+        "conntrack" => {
+            const MATCHES_STATE: u16 = 1;
+            const IS_CALLED_STATE: u16 = 1 << 13;
+            const DNAT: u16 = 1 << 7;
+            let (flags, negated, states) = (word(146)?, word(148)?, word(150)?);
+            if flags & !IS_CALLED_STATE != MATCHES_STATE {
+                return None;
+            }
+            let states = if states & DNAT == 0 {
+                states.into()
+            } else {
+                u32::MAX
+            };
+            Some(vec![has_state(states, negated & MATCHES_STATE == 0)])
+        }
+        // `struct xt_tcp`, with all source ports, and without options, flags and negations.
+        "tcp" if (word(0)?, word(2)?, word(8)?, word(10)?) == (0, u16::MAX, 0, 0) => {
+            Some(vec![Condition::Range {
+                field: Field::DestinationPort,
+                mask: Vec::new(),
+                first: word(4)?.to_be_bytes().into(),
+                last: word(6)?.to_be_bytes().into(),
+                is_negated: false,
+            }])
+        }
+        _ => None,
+    }
+}
+
+/// The connection has one of these states, or has none of them.
+fn has_state(states: u32, has_one: bool) -> Condition {
+    Condition::Range {
+        field: Field::State,
+        mask: states.to_ne_bytes().into(),
+        first: vec![0; 4],
+        last: vec![0; 4],
+        is_negated: has_one,
+    }
+}
+
+fn read_verdict(data: &[u8]) -> Option<Action> {
+    let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
+    let verdict = attributes(value, NFTA_DATA_VERDICT).next()?;
+    Some(match number(verdict, NFTA_VERDICT_CODE)? as i32 {
+        libc::NF_ACCEPT => Action::Accept,
+        libc::NF_DROP => Action::Drop,
+        libc::NFT_RETURN => Action::Return,
+        libc::NFT_JUMP | libc::NFT_GOTO => Action::Jump(text(verdict, NFTA_VERDICT_CHAIN)?),
+        _ => Action::Continue,
+    })
+}
+
+/// The bytes of a constant.
+fn value(data: &[u8], kind: u16) -> Option<Vec<u8>> {
+    let constant = attributes(data, kind).next()?;
+    Some(attributes(constant, NFTA_DATA_VALUE).next()?.into())
+}
+
+/// Whether a rule drops or rejects packets.
+pub(super) fn drops(rule: &[u8]) -> bool {
+    read_rule(rule).1 == Action::Drop
+}
