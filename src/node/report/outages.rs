@@ -19,12 +19,7 @@ pub(super) fn of_service(
     }
     let listens_at = |vip: &&config::Vip| {
         let mut addresses = vip.addresses.iter();
-        addresses.any(|address| {
-            addresses_at(address.ip, &service.listen)
-                .into_iter()
-                .next()
-                .is_some()
-        })
+        addresses.any(|address| addresses_at(address.ip, &service.listen).next().is_some())
     };
     let used: BTreeSet<_> = config
         .vips

@@ -2,6 +2,8 @@
 
 mod control_loop;
 mod dashboards;
+mod firewalls;
+mod healthy_traffic;
 mod incidents;
 mod large_page;
 mod logs;
@@ -15,6 +17,8 @@ use crate::support::harness::Test;
 
 pub(crate) const TESTS: &[&[Test]] = &[
     problems::TESTS,
+    firewalls::TESTS,
+    healthy_traffic::TESTS,
     prometheus::TESTS,
     dashboards::TESTS,
     incidents::TESTS,

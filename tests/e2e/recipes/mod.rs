@@ -140,7 +140,7 @@ fn machines(sandbox: Sandbox, recipe: &str, backends: usize) -> Result<Lab, Box<
 }
 
 /// Whether root has created the sandbox. Databases and containers need further users.
-fn is_root(sandbox: &Sandbox) -> bool {
+pub(crate) fn is_root(sandbox: &Sandbox) -> bool {
     if sandbox.user_namespace() {
         println!("skipped: the recipe needs a second user, which only root can provide");
     }

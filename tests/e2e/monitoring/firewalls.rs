@@ -1,0 +1,193 @@
+//! What `status`, `doctor` and `reload` know about a firewall before clients fail.
+
+use std::fs;
+
+use chinthe_lab::{ConfigSource, Node, Sandbox};
+
+use crate::support::firewall::nft;
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
+use crate::support::problems::{await_none, await_problem};
+use crate::support::program::{Program, WELL_OR_DEGRADED};
+use crate::support::scene::{self, PATIENCE, POST};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
+    test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem).rewrites_packets(),
+    test_fn!(a_reload_names_a_closed_new_port_and_the_status_names_only_its_service),
+];
+
+/// The rules that Docker adds for one container with a published port.
+const DOCKER: &str = "iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N DOCKER-USER
+    iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
+    iptables -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+    iptables -A FORWARD -o docker0 -j DOCKER; iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
+    iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -j ACCEPT";
+
+fn forwarded() -> ConfigSource {
+    ConfigSource::Text(POST.replace("[[service]]", "[[service]]\nforward = 'kernel'"))
+}
+
+fn shell(node: &Node, script: &str) -> Outcome {
+    node.machine()
+        .command("sh")
+        .args(["-ec", script])
+        .succeed()?;
+    Ok(())
+}
+
+/// A script for a forward chain with these rules.
+fn chain(policy: &str, rules: &str) -> String {
+    format!(
+        "nft 'table inet host {{ chain forward {{ type filter hook forward priority 0; policy {policy}; {rules}; }}; }}'"
+    )
+}
+
+/// The level of `doctor`'s finding about the forwarded clients, and the first command of its hint.
+fn finding(node: &Node) -> Result<(String, String), Box<dyn std::error::Error>> {
+    let report = node
+        .command()
+        .args(["doctor", "--node", node.name(), "--config"])
+        .arg(node.config())
+        .exit_with(&[0, 1])?;
+    let mut lines = report
+        .lines()
+        .skip_while(|line| !line.contains("forwarded clients"));
+    let level = lines
+        .next()
+        .and_then(|line| line.split(' ').next())
+        .ok_or(report.clone())?;
+    let command = lines.nth(1).unwrap_or_default();
+    Ok((
+        level.into(),
+        command.trim().trim_start_matches("sudo ").into(),
+    ))
+}
+
+fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) -> Outcome {
+    if !is_installed("iptables", "iptables") {
+        return Ok(());
+    }
+    let lab = scene::post(sandbox)
+        .nodes(1)
+        .config(forwarded())
+        .without_daemons()
+        .start()?;
+    let ha1 = lab.node("ha1")?;
+    let replies = "ct state established,related accept";
+    let dropping = |rule: &str| chain("drop", &format!("{replies}; {rule}"));
+    let iptables = |rule: &str| {
+        format!(
+            "iptables -A FORWARD -m state --state ESTABLISHED -j ACCEPT; iptables -A FORWARD {rule} -j ACCEPT; iptables -A FORWARD -j REJECT"
+        )
+    };
+    for (rules, expected) in [
+        (chain("accept", "ip saddr 192.0.2.1 drop"), "ok"),
+        (
+            chain("accept", "counter reject; ct status dnat accept"),
+            "error",
+        ),
+        (
+            chain(
+                "drop",
+                "ct state vmap { established : accept, invalid : drop }",
+            ),
+            "error",
+        ),
+        (chain("drop", "ip daddr 192.168.56.0/24 accept"), "warning"),
+        (
+            dropping("iifname \"wg*\" accept; oifname \"wg0\" accept; udp dport 80 accept"),
+            "error",
+        ),
+        (
+            dropping("ip daddr 192.168.56.11 tcp dport 80 accept"),
+            "error",
+        ),
+        (
+            dropping("iif eth1 oif eth1 ip daddr 192.168.56.8/29 tcp dport 70-90 accept"),
+            "ok",
+        ),
+        (dropping("ip saddr 192.168.56.0/24 accept"), "warning"),
+        (DOCKER.into(), "error"),
+        (
+            iptables("-d 192.168.56.0/24 -p tcp --dport 80 -m comment --comment web"),
+            "ok",
+        ),
+        (iptables("-d 192.168.56.0/24 -p tcp --dport 81"), "error"),
+    ] {
+        shell(ha1, &format!("nft flush ruleset; {rules}"))?;
+        let (level, command) = finding(ha1)?;
+        assert_eq!(level, expected, "{rules}");
+        if expected != "ok" {
+            shell(ha1, &command)?;
+            assert_eq!(finding(ha1)?.0, "ok", "{rules}\n{command}");
+        }
+    }
+    Ok(())
+}
+
+fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).config(forwarded()).start()?;
+    let ha2 = lab.node("ha2")?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    shell(ha2, &chain("drop", "ct state established accept"))?;
+    await_problem(
+        &lab,
+        "ha1",
+        "forwarding_blocked",
+        &["`ha2`", "`myweb`", "`inet host forward`"],
+    )?;
+    nft(
+        ha2.machine(),
+        &["insert rule inet host forward ct status dnat accept"],
+    )?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    Ok(
+        lab.wait_for("the end of the problem in the log", PATIENCE, || {
+            ha2.log_text()
+                .contains("This problem has ended: the firewall of `ha2`")
+        })?,
+    )
+}
+
+fn a_reload_names_a_closed_new_port_and_the_status_names_only_its_service(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = scene::post(sandbox).start()?;
+    let ha1 = lab.node("ha1")?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let added = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:5432']\nbackend = [{ name = 'db1', address = '192.168.56.11:80' }]\n";
+    for node in lab.nodes() {
+        fs::write(node.config(), format!("{POST}{added}"))?;
+        shell(
+            node,
+            "nft 'table inet host { chain input { type filter hook input priority 0; tcp dport 0-1023 accept; udp dport 0-65535 accept; \
+                     ct state established accept; meta l4proto { icmp, ipv6-icmp } accept; iif lo accept; drop; }; }'",
+        )?;
+    }
+    let reload = || {
+        ha1.command()
+            .args(["reload", "--cluster", "--config"])
+            .arg(ha1.config())
+            .succeed()
+    };
+    let printed = reload()?;
+    assert!(
+        printed.contains("sudo nft insert rule inet host input tcp dport 5432 accept"),
+        "{printed}"
+    );
+    assert!(!reload()?.contains("5432"), "the port is not new any more");
+    let mut status = String::new();
+    let found = lab.wait_for("the first line", PATIENCE, || {
+        status = ha1
+            .command()
+            .arg("status")
+            .exit_with(WELL_OR_DEGRADED)
+            .unwrap_or_default();
+        status.starts_with("A port is closed to all nodes that check it: `db`.\n")
+    });
+    assert!(
+        found.is_ok() && !status.contains("path_check = false"),
+        "{status}"
+    );
+    Ok(())
+}
