@@ -1,5 +1,7 @@
 //! Backends.
 
+use std::time::Duration;
+
 use chinthe_core::{BackendAddress, BackendId, BackendSettings};
 use chinthe_wire::backend_id;
 
@@ -50,6 +52,12 @@ impl Backend {
                 .max(check.interval_fast)
                 + check.connect_timeout.unwrap_or_default()
                 + check.timeout,
+            verdict_time: if check.kind == HealthCheckKind::None {
+                Duration::ZERO
+            } else {
+                let pause = check.interval.max(check.interval_fast);
+                (pause + check.connect_timeout.unwrap_or(check.timeout)) * check.fall
+            },
             rise: check.rise,
             fall: check.fall,
             slow_start: check.slow_start,

@@ -497,7 +497,7 @@ settings! {
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total.";
+        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total. If another backend could replace them, they are repeated until the health check has had the time to decide.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the client.";
     SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,

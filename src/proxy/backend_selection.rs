@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use super::service_table::{ServiceIndex, ServiceTable};
 use super::{End, balance, now};
@@ -52,6 +53,7 @@ struct BalancedPool {
     closed: Vec<SocketAddr>,
     alive: Vec<SocketAddr>,
     closes_lost: bool,
+    verdict_time: Duration,
     /// Since when the service has had neither a target nor an unchecked backend.
     unserved_since: Option<Time>,
 }
@@ -111,6 +113,13 @@ impl PoolTable {
         self.services
             .get(service.position())
             .is_some_and(|service| service.is_down)
+    }
+
+    /// See [`Pool::verdict_time`].
+    pub(super) fn verdict_time(&self, service: ServiceIndex) -> Duration {
+        self.services
+            .get(service.position())
+            .map_or(Duration::ZERO, |service| service.verdict_time)
     }
 
     /// Whether a backend of the service has not been checked yet.
@@ -260,6 +269,7 @@ impl BalancedPool {
             closed: pool.closed,
             alive: pool.alive,
             closes_lost: pool.closes_lost,
+            verdict_time: pool.verdict_time,
             unserved_since: None,
         }
     }

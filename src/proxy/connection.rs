@@ -376,9 +376,7 @@ impl Connection {
             Stage::Waiting {
                 until,
                 awaited: Awaited::Retry,
-            } if now >= *until
-                && *until < self.accepted_at + context.timeouts(self.service).connect =>
-            {
+            } if now >= *until && *until < self.accepted_at + context.retry_time(self.service) => {
                 self.connect_again(slot, context)
             }
             // A slow check must not keep the client from the other backends.
@@ -614,7 +612,8 @@ impl Connection {
         } else if connecting.selection.is_retry() {
             (
                 Awaited::Retry,
-                (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE),
+                (self.accepted_at + context.retry_time(self.service))
+                    .min(context.now + RETRY_PAUSE),
             )
         } else {
             (Awaited::Backend, since + timeouts.queue)

@@ -112,6 +112,13 @@ impl WorkerContext {
         &self.plan.services[service.position()].timeouts
     }
 
+    /// For how long a client begins new attempts while the backends that it may get don't accept it.
+    pub(super) fn retry_time(&self, service: ServiceIndex) -> Duration {
+        self.timeouts(service)
+            .connect
+            .max(self.pools.verdict_time(service))
+    }
+
     pub(super) fn keeps_port(&self, service: ServiceIndex) -> bool {
         self.plan.services[service.position()].keep_port
     }

@@ -105,6 +105,8 @@ pub struct BackendSettings {
     pub address: BackendAddress,
     /// The longest time between two results of its health check: interval and timeout.
     pub check_interval: Duration,
+    /// The longest time until its health check marks a dead machine as down. Zero without a check.
+    pub verdict_time: Duration,
     /// Successes in a row after which it counts as up if it was down.
     pub rise: u32,
     /// Failures in a row after which it counts as down if it was up.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use super::{Backend, Endpoint, Service};
 use crate::model::{
@@ -39,6 +40,9 @@ pub struct Pool {
     /// Open connections are also closed when their address leaves `alive`. After a reload or a
     /// lookup has removed an address, no health check would notice that it is down.
     pub closes_lost: bool,
+    /// How long the health checks may need to replace the backends in use by another one. A client
+    /// that these don't accept tries again for so long. Zero if there is no other backend.
+    pub verdict_time: Duration,
 }
 
 impl Pool {
@@ -148,8 +152,9 @@ impl Service {
         let alive = checked
             .flat_map(Backend::endpoints)
             .filter(|endpoint| !is_lost(endpoint));
+        let chosen = Pool { balance, ..chosen };
         Pool {
-            balance,
+            verdict_time: self.verdict_time(&chosen),
             alive: alive.filter_map(Endpoint::address).collect(),
             is_down: ready.peek().is_some()
                 && ready.all(|backend| backend.verdict() == Verdict::Down),
@@ -157,6 +162,23 @@ impl Service {
             closes_lost: settings.closes_when_backend_down,
             ..chosen
         }
+    }
+
+    /// See [`Pool::verdict_time`]. A backend that is down counts as another one, because a replica is
+    /// down until it replaces its primary.
+    fn verdict_time(&self, pool: &Pool) -> Duration {
+        let in_use = pool.backends_in_use();
+        let (used, others): (Vec<_>, Vec<_>) = self
+            .backends()
+            .iter()
+            .partition(|backend| in_use.contains(&backend.id()));
+        let may_replace =
+            |backend: &&Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
+        if !others.iter().any(may_replace) {
+            return Duration::ZERO;
+        }
+        let times = used.iter().map(|backend| backend.settings().verdict_time);
+        times.max().unwrap_or_default()
     }
 
     /// Whether a service with one writer has another one on `holder` than on this node. `false` while

@@ -98,6 +98,30 @@ fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_
 }
 
 #[test]
+fn a_client_of_a_primary_that_refuses_waits_for_the_verdict_and_gets_the_backup() {
+    let (primary, _socket) = refusing();
+    let backup = Backend::greeting("backup");
+    let backends = [(primary, 1), (backup.address, 1)];
+    // Without the wait, a client would get two attempts.
+    let service = Service::start_with(&backends, with_connect_timeout(Duration::from_millis(300)));
+    let targets = targets(&backends);
+    service.set_pool(&Pool {
+        targets: vec![targets[0]],
+        verdict_time: Duration::from_secs(60),
+        ..Pool::default()
+    });
+    let mut client = service.connect();
+    wait_until(|| {
+        service.service_counters().retries >= 4 || service.service_counters().turned_away() > 0
+    });
+    service.set_pool(&Pool {
+        targets: vec![targets[1]],
+        ..Pool::default()
+    });
+    assert_eq!(read_to_end(&mut client), "backup");
+}
+
+#[test]
 fn with_first_a_client_waits_for_an_overdue_backend() {
     let mut first = SilentBackend::new();
     let second = Backend::greeting("second");

@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -29,6 +29,9 @@ const DEFAULTS: &str = "defaults
 
 /// The two programs check at different moments, so either one can notice a fault this much earlier.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time between two new clients after the power-off.
+const CLIENT_PAUSE: Duration = Duration::from_millis(500);
 
 const OUR_PORT: u16 = 5002;
 const HAPROXY_PORT: u16 = 5003;
@@ -122,6 +125,36 @@ impl Database<'_> {
         })
     }
 
+    /// Starts a new client for each port again and again, until each port has served one.
+    fn connect_until_served(&self, lab: &Lab, ports: &mut [(u16, Vec<Child>)]) -> Outcome {
+        const MOST_CLIENTS: usize = 200;
+
+        let is_served = |client: &mut Child| {
+            client
+                .try_wait()
+                .is_ok_and(|status| status.is_some_and(|status| status.success()))
+        };
+        for _ in 0..MOST_CLIENTS {
+            if ports
+                .iter_mut()
+                .all(|(_, clients)| clients.iter_mut().any(is_served))
+            {
+                return Ok(());
+            }
+            for (port, clients) in &mut *ports {
+                let mut command = self.command(lab, *port, "SELECT 1;")?;
+                clients.push(
+                    command
+                        .stdout(Stdio::null())
+                        .stderr(Stdio::null())
+                        .spawn()?,
+                );
+            }
+            thread::park_timeout(CLIENT_PAUSE);
+        }
+        Err("no server has replaced the primary".into())
+    }
+
     /// Causes the three faults on `primary`. `holder` has the VIP and haproxy. `restart` returns
     /// when the server is back.
     ///
@@ -195,9 +228,19 @@ impl Database<'_> {
             self.open_session(lab, HAPROXY_PORT)?,
         ];
         let began = Instant::now();
+        let mut new_clients = [OUR_PORT, HAPROXY_PORT].map(|port| (port, Vec::new()));
         work_through(&[&writer], "the primary loses its power", || {
-            Ok(primary.power_off()?)
+            primary.power_off()?;
+            self.connect_until_served(lab, &mut new_clients)
         })?;
+        let [ours, theirs] = new_clients.map(|(_, clients)| {
+            let results = clients.into_iter().map(|mut client| client.wait());
+            results
+                .filter(|result| !result.as_ref().is_ok_and(ExitStatus::success))
+                .count()
+        });
+        println!("{ours} new clients have failed, with haproxy {theirs}");
+        assert!(ours <= theirs + INTERVAL.div_duration_f64(CLIENT_PAUSE) as usize);
         let [ours, theirs] =
             sessions.map(|session| session.join().expect("the thread only waits") - began);
         println!(
