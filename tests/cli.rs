@@ -157,7 +157,11 @@ impl Daemon for TestDaemon {
         self.reload(operator, false)
     }
 
-    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(
+        &self,
+        _operator: String,
+        _scope: chinthe_report::admin::ReloadScope,
+    ) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
             Ok(Reloaded {
                 config: "5f2c00ab12345678".into(),

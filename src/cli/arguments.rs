@@ -177,15 +177,19 @@ Examples:
     Move(MoveArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
-It copies no file: each node reads its own. If a file has mistakes, nothing changes. A dead node prevents `--cluster`, unless the new file removes it or changes its address.
+It copies no file: each node reads its own. If a file has mistakes, nothing changes. A dead node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
 
 Examples:
   chinthe reload                # this node
-  chinthe reload --cluster      # all nodes, or none")]
+  chinthe reload --cluster      # all nodes, or none
+  chinthe reload --cluster --without ha3")]
     Reload {
         /// Check the file on every node, then reload all nodes or none
         #[arg(long)]
         cluster: bool,
+        /// Leave this node out; it needs the file and a reload of its own later
+        #[arg(long, value_name = "NODE", requires = "cluster", value_delimiter = ',')]
+        without: Vec<String>,
         #[command(flatten)]
         node: ChangeArguments,
     },

@@ -102,7 +102,11 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Weight(arguments) => overrides::set_weight(&arguments)?,
         Command::Move(arguments) => overrides::move_vip(&arguments)?,
         Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,
-        Command::Reload { cluster, node } => reload::run(&node, cluster)?,
+        Command::Reload {
+            cluster,
+            without,
+            node,
+        } => reload::run(&node, cluster, without)?,
         Command::Secret { command: None } => secret::print_new()?,
         Command::Secret {
             command: Some(SecretCommand::Rotate(arguments)),

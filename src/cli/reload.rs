@@ -8,17 +8,26 @@ use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
 use chinthe_config::{self as config, Config, ErrorReport};
-use chinthe_report::admin::{self, Reloaded};
+use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::Status;
 
-pub(super) fn run(node: &ChangeArguments, cluster: bool) -> Result<(), ErrorReport> {
+pub(super) fn run(
+    node: &ChangeArguments,
+    cluster: bool,
+    without: Vec<String>,
+) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(node)?;
     // With `--admin`, the node may be on another host.
     let is_local = node.target.admin.is_none();
     let before = is_local
         .then(|| admin::fetch_status(&target).ok())
         .flatten();
-    let reloaded = admin::reload(&target, token.as_deref(), cluster)?;
+    let scope = if cluster {
+        ReloadScope::Cluster { without }
+    } else {
+        ReloadScope::Node
+    };
+    let reloaded = admin::reload(&target, token.as_deref(), &scope)?;
     print(&summary(&reloaded))?;
     match before {
         Some((_, before)) => print(&firewall_findings(&node.target.config, &reloaded, &before)),

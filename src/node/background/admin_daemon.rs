@@ -17,7 +17,7 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
-    RequestCounts,
+    ReloadScope, RequestCounts,
 };
 use chinthe_report::status::{Connection, ConnectionList, Service, Status, Summary};
 use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
@@ -137,14 +137,14 @@ impl Daemon for AdminDaemon {
         })
     }
 
-    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
         self.reload_requests.send(
             Requester {
                 by: operator,
                 answer: Some(answer),
             },
-            cluster,
+            scope,
         );
         result
     }

@@ -9,7 +9,7 @@
 //!   applies its files
 //! ```
 //!
-//! A dead node counts as a refusal, unless the new file removes it.
+//! A dead node counts as a refusal, unless the operator leaves it out or the new file removes it.
 //!
 //! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs
 //! on the background thread.
@@ -29,6 +29,7 @@ use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
+use chinthe_report::status::copy_command;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::random;
 
@@ -64,10 +65,10 @@ impl<'a> ClusterReload<'a> {
         self.latest_read.set(Instant::now());
     }
 
-    /// Reloads all nodes, or none if one refuses its files.
-    pub(crate) async fn run(&self, by: String) -> ReloadResult {
+    /// Reloads all nodes except those in `without`, or none if one refuses its files.
+    pub(crate) async fn run(&self, by: String, without: &[String]) -> ReloadResult {
         let id = u64::from_ne_bytes(random());
-        let (own, expected) = self.check_all(id).await.inspect_err(|refused| {
+        let (own, expected) = self.check_all(id, without).await.inspect_err(|refused| {
             self.publish(gossip_keys::reload_request(None));
             Event::ConfigReloadFailed {
                 error: refused.first_message(),
@@ -121,9 +122,22 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Returns this node's files, and the digests of the other nodes' files.
-    async fn check_all(&self, id: u64) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
+    async fn check_all(
+        &self,
+        id: u64,
+        without: &[String],
+    ) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await?;
         let mut members = self.view().await?.members;
+        let is_known = |name: &&String| {
+            members.contains_key(*name) || own.config.cluster.nodes.contains_key(*name)
+        };
+        if let Some(name) = without.iter().find(|name| !is_known(name)) {
+            let message = format!("`--without`: no other node is called `{name}`");
+            return Err(Failure::new(message, "`chinthe status` lists the nodes").into());
+        }
+        members.retain(|name, _| !without.contains(name));
+        self.publish(gossip_keys::left_out_nodes(without));
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
         let mut checked = self
             .collect(
@@ -134,15 +148,39 @@ impl<'a> ClusterReload<'a> {
                 members.keys(),
             )
             .await?;
-        for (outcome, member) in checked.values_mut().zip(members.values()) {
+        let mut hints = vec!["no node has reloaded".to_owned()];
+        let mut dead = Vec::new();
+        for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
             // Configurations that differ already may do so on purpose.
             if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest)
             {
                 *outcome = Err("its configuration file differs from that of this node".into());
+                let host = own
+                    .config
+                    .cluster
+                    .nodes
+                    .get(name)
+                    .map_or(name.clone(), ToString::to_string);
+                hints.push(format!(
+                    "to copy this node's file: `{}`",
+                    copy_command(&host)
+                ));
+            } else if member.is_dead && outcome.is_err() {
+                dead.push(&**name);
             }
         }
-        let hint = "no node has reloaded; every node has to run and needs the same valid file. Remove a node that is dead for \
-                    good from `[cluster.nodes]` and `seeds`. Without `--cluster`, one node reloads alone";
+        if !dead.is_empty() {
+            hints.push(format!(
+                "`chinthe reload --cluster --without {}` reloads the others; remove a node that is dead for good from `[cluster.nodes]` and `seeds`",
+                dead.join(",")
+            ));
+        }
+        if let [_] = hints[..] {
+            hints.push(
+                "every node needs the same valid file; `--without NODE` leaves one out".into(),
+            );
+        }
+        let hint = &hints.join("; ");
         Ok((own, digests(checked, hint)?))
     }
 

@@ -31,6 +31,7 @@ use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
+use chinthe_report::admin::ReloadScope;
 use chinthe_report::status::Summary;
 
 /// The addresses of a name can change.
@@ -53,7 +54,7 @@ pub(super) struct ReloadRequests(Sender<ReloadRequest>);
 
 pub(super) struct ReloadRequest {
     requester: Requester,
-    cluster: bool,
+    scope: ReloadScope,
 }
 
 pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
@@ -63,8 +64,8 @@ pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
 
 impl ReloadRequests {
     /// Never blocks. The answer is dropped if too many requests are waiting.
-    pub(super) fn send(&self, requester: Requester, cluster: bool) {
-        let _ = self.0.try_send(ReloadRequest { requester, cluster });
+    pub(super) fn send(&self, requester: Requester, scope: ReloadScope) {
+        let _ = self.0.try_send(ReloadRequest { requester, scope });
     }
 }
 
@@ -161,11 +162,11 @@ async fn read_configuration(
     if let Some(restored) = restored {
         reloads.report_other_files(restored).await;
     }
-    while let Some(ReloadRequest { requester, cluster }) = requests.recv().await {
-        if cluster {
+    while let Some(ReloadRequest { requester, scope }) = requests.recv().await {
+        if let ReloadScope::Cluster { without } = scope {
             // A client that has given up would not get the result.
             if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
-                let _ = answer.send(cluster_reload.run(requester.by).await);
+                let _ = answer.send(cluster_reload.run(requester.by, &without).await);
             }
             continue;
         }
@@ -225,7 +226,7 @@ async fn handle_signals(
                     by: "SIGHUP".into(),
                     answer: None,
                 },
-                false,
+                ReloadScope::Node,
             ),
             Signal::USR2 => {
                 let requester = Requester {

@@ -12,6 +12,7 @@
 //! | `t0` | when the cluster started |
 //! | `pb/N` | a [`Problem`] that only this node may see |
 //! | `rl` | this node's request in a reload of all nodes |
+//! | `out` | the nodes that this request leaves out |
 //! | `rl/NAME` | its answer to the request of another node |
 //! | `work/N` | the id of each service and backend that has connections, with the open ones and their total |
 //! | `adm/N` | an operator override, with its target |
@@ -46,6 +47,7 @@ const HEALTH: &str = "h";
 const NUMBERS: &str = "num";
 const SECRETS: &str = "sec";
 const CLUSTER_START: &str = "t0";
+const LEFT_OUT: &str = "out";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
@@ -226,8 +228,18 @@ pub(crate) fn reload_request(request: Option<Request>) -> (String, String) {
     )
 }
 
-pub(crate) fn parse_reload_request(values: &BTreeMap<String, String>) -> Option<Request> {
-    read(values, RELOAD)
+/// The nodes that the next request is not for. Gossip delivers a node's values in their order.
+pub(crate) fn left_out_nodes(names: &[String]) -> (String, String) {
+    (LEFT_OUT.to_owned(), write(&names))
+}
+
+/// Another node's request, unless it leaves `node` out.
+pub(crate) fn parse_reload_request(
+    values: &BTreeMap<String, String>,
+    node: &str,
+) -> Option<Request> {
+    let left_out: Vec<String> = read(values, LEFT_OUT).unwrap_or_default();
+    read(values, RELOAD).filter(|_| left_out.iter().all(|name| name != node))
 }
 
 /// The answer to a request of `node`. A long error loses its end.
@@ -537,7 +549,7 @@ mod tests {
                 .values()
                 .all(|value| value.len() <= MAX_TEXT_LENGTH && value.is_ascii())
         );
-        assert_eq!(parse_reload_request(&values), Some(request));
+        assert_eq!(parse_reload_request(&values, "ha1"), Some(request));
         assert_eq!(
             parse_reload_answer(&values, "ha1").map(|answer| answer.request),
             Some(request)

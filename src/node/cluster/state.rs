@@ -132,7 +132,7 @@ impl ClusterState {
             others
                 .secret_ids
                 .insert(name.clone(), gossip_keys::secret_ids(&entry.values));
-            let request = gossip_keys::parse_reload_request(&entry.values);
+            let request = gossip_keys::parse_reload_request(&entry.values, &node.identity.name);
             changes
                 .reload_requests
                 .extend(request.map(|request| (name.clone(), request)));

@@ -168,8 +168,10 @@ impl Search<'_> {
                             address,
                             configured,
                         }),
-                        has_other_config
-                            .then(|| Problem::ConfigurationDiffers { member: member() }),
+                        has_other_config.then(|| Problem::ConfigurationDiffers {
+                            member: member(),
+                            address,
+                        }),
                         is_deaf.then(|| Problem::OneWayTraffic { member: member() }),
                         Problem::of_clock(
                             other.name(),

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use super::daemon::ReloadScope;
 use super::daemon::{AdoptRequest, Reloaded};
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
@@ -216,19 +217,27 @@ pub fn set_override(
     )
 }
 
-/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s.
+/// Reloads the configuration of a node, or of the cluster. Blocks for up to 33 s.
 /// Without an answer the node may have reloaded or not.
 pub fn reload(
     target: &Target,
     token: Option<&str>,
-    cluster: bool,
+    scope: &ReloadScope,
 ) -> Result<Reloaded, ClientError> {
-    let path = if cluster {
-        "/api/v1/reload?cluster"
-    } else {
-        "/api/v1/reload"
+    let query = match scope {
+        ReloadScope::Node => String::new(),
+        ReloadScope::Cluster { without } if without.is_empty() => "?cluster".into(),
+        ReloadScope::Cluster { without } => format!(
+            "?cluster&without={}",
+            super::http::encode(&without.join(","))
+        ),
     };
-    request_change(RELOAD_TIMEOUT, target, token, path)
+    request_change(
+        RELOAD_TIMEOUT,
+        target,
+        token,
+        &format!("/api/v1/reload{query}"),
+    )
 }
 
 /// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is

@@ -46,8 +46,8 @@ pub trait Daemon {
         request: OverrideRequest,
         operator: String,
     ) -> oneshot::Receiver<OverrideResult>;
-    /// Reads the configuration file again, on all nodes if `cluster` is set.
-    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult>;
+    /// Reads the configuration file again, on the nodes of `scope`.
+    fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
     /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the
     /// running one.
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult>;
@@ -101,6 +101,18 @@ pub enum OverrideRefused {
     /// be set.
     #[error("the cluster has the maximum number of overrides")]
     TooMany,
+}
+
+/// The nodes that a reload is for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReloadScope {
+    /// The node that is asked.
+    Node,
+    /// All nodes, or none if one refuses.
+    Cluster {
+        /// The names of the nodes that are neither asked nor waited for.
+        without: Vec<String>,
+    },
 }
 
 /// The result of a successful reload.

@@ -32,8 +32,8 @@ pub use client::{
     reload, set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, Reloaded,
-    RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,
+    Reloaded, RequestCounts, Sources,
 };
 pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;

@@ -8,6 +8,7 @@ use tracing::field::Empty;
 
 use super::access::{Transport, authorize};
 use super::context::{Client, Context};
+use super::daemon::ReloadScope;
 use super::http::{Reply, closing, json, parameter, problem};
 use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
@@ -147,7 +148,17 @@ async fn change(
     match path {
         ADMINISTRATION => operator_api::set_override(request, operator, daemon).await,
         ADOPT => operator_api::adopt(&request, operator, daemon).await,
-        RELOAD => operator_api::reload(&request, || daemon.reload(operator, has("cluster"))).await,
+        RELOAD => {
+            let without =
+                parameter(request.uri().query().unwrap_or_default(), "without").unwrap_or_default();
+            let without = without.split_terminator(',').map(str::to_owned).collect();
+            let scope = if has("cluster") {
+                ReloadScope::Cluster { without }
+            } else {
+                ReloadScope::Node
+            };
+            operator_api::reload(&request, || daemon.reload(operator, scope)).await
+        }
         UPGRADE => operator_api::reload(&request, || daemon.upgrade(operator, has("if_new"))).await,
         _ => not_found(),
     }

@@ -33,7 +33,7 @@ use chinthe_proxy::ServiceCounters;
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::connections::{Connection, ConnectionList};
-pub use self::problem_text::{ProblemText, describe_silent_network, list};
+pub use self::problem_text::{ProblemText, copy_command, describe_silent_network, list};
 pub use self::problems::*;
 pub use self::verdict::{Outage, Serving};
 

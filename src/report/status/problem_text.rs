@@ -523,8 +523,11 @@ impl Problem {
                     "`chinthe check FILE` lists all errors; correct them, then `chinthe reload`",
                 )
             }
-            Self::ConfigurationDiffers { member } => {
-                let hint = "copy the same file to all nodes, then `chinthe reload --cluster`";
+            Self::ConfigurationDiffers { member, address } => {
+                let copy = copy_command(&address.to_string());
+                let hint = &format!(
+                    "if `{node}` has the right file, run there: `{copy}`, and then `chinthe reload --cluster`"
+                );
                 of_node(
                     member,
                     format!("the configuration of `{member}` differs from that of `{node}`"),
@@ -776,6 +779,12 @@ fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
             "a later backend gets clients when the earlier ones are down or drained",
         ),
     }
+}
+
+/// The command that copies this host's configuration file to `host`. Unlike `scp`, it needs no login
+/// as root.
+pub fn copy_command(host: &str) -> String {
+    format!("ssh {host} sudo tee /etc/chinthe/chinthe.toml </etc/chinthe/chinthe.toml")
 }
 
 /// Why a node counts as cut off from the clients. `is_alone`: it receives no other node.

@@ -372,7 +372,7 @@ problems! {
         "A backend is down.";
     ReloadRefused(error: String) "reload_refused" Degraded Node after 0 s:
         "A node has refused its new configuration and uses the old one.";
-    ConfigurationDiffers(member: String) "configuration_differs" Degraded Cluster after 5 s:
+    ConfigurationDiffers(member: String, address: IpAddr) "configuration_differs" Degraded Cluster after 5 s:
         "A member has another configuration.";
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Cluster after 3 s:
         "The clocks of two nodes differ.";

@@ -181,7 +181,11 @@ impl Daemon for LargeCluster {
         oneshot::channel().1
     }
 
-    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(
+        &self,
+        _operator: String,
+        _scope: chinthe_report::admin::ReloadScope,
+    ) -> oneshot::Receiver<ReloadResult> {
         oneshot::channel().1
     }
 

@@ -8,6 +8,7 @@ use std::process::Command;
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
 
@@ -71,7 +72,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
     assert_refused("unknown key `mistake`")?;
     fs::write(ha3.config(), POST)?;
-    assert_refused("its configuration file differs")?;
+    assert_refused("ssh ha3 sudo tee /etc/chinthe/chinthe.toml <")?;
     fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
     assert_refused("its configuration file differs")?;
     assert_weight(nodes, 1)?;
@@ -104,10 +105,29 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
         ["note: the configuration file of `ha3` differs in `admin.listen` or `admin.socket`"]
     );
 
+    // A node that is left out doesn't reload, although it runs.
     write_all(4)?;
+    reload(ha1).args(["--without", "ha3"]).succeed()?;
+    assert_weight(&nodes[..2], 4)?;
+    assert_weight(&nodes[2..], 3)?;
+    assert!(
+        reload(ha1)
+            .args(["--without", "ha9"])
+            .exit_with(&[1])?
+            .contains("`ha9`")
+    );
+
     ha3.power_off()?;
+    for node in &nodes[..2] {
+        fs::write(node.config(), file(5))?;
+    }
     assert_refused("it is dead")?;
-    Ok(assert_weight(&nodes[..2], 3)?)
+    assert_refused("`chinthe reload --cluster --without ha3`")?;
+    assert_weight(&nodes[..2], 4)?;
+    reload(ha1).args(["--without", "ha3"]).succeed()?;
+    assert_weight(&nodes[..2], 5)?;
+    ha3.power_on()?;
+    await_problem(&scene.lab, "ha1", "configuration_differs", &["`ha3`"])
 }
 
 fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {

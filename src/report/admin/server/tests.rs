@@ -101,11 +101,15 @@ impl Daemon for TestDaemon {
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
-        self.reload(operator, false)
+        self.reload(operator, crate::admin::ReloadScope::Node)
     }
 
-    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult> {
-        reload::reload(&operator, cluster)
+    fn reload(
+        &self,
+        operator: String,
+        scope: crate::admin::ReloadScope,
+    ) -> oneshot::Receiver<ReloadResult> {
+        reload::reload(&operator, scope != crate::admin::ReloadScope::Node)
     }
 
     fn adopt(

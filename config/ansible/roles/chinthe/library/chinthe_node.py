@@ -48,6 +48,10 @@ def read_status(module):
     return {
         "is_well": code == 0,
         "members": sum(member["state"] == "alive" for member in status["members"]),
+        "name": status.get("node", ""),
+        # The nodes that a reload of the cluster waits for.
+        "expected": [member["name"] for member in status["members"] if member["state"] != "left"]
+        + [node["name"] for node in status.get("missing_nodes", [])],
         "problem_kinds": [problem["kind"] for problem in status["problems"]],
         # Several nodes can report the same problem.
         "problems": list(dict.fromkeys(f"{problem['message']} hint: {problem['hint']}" for problem in status["problems"])),

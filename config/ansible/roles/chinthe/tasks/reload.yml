@@ -1,5 +1,9 @@
 - name: Reload all nodes or none
-  ansible.builtin.command: /usr/bin/chinthe reload --cluster
+  vars:
+    chinthe_in_play: "{{ ansible_play_hosts | map('extract', hostvars, ['chinthe_started', 'name']) | list }}"
+    chinthe_left_out: "{{ chinthe_started.expected | difference(chinthe_in_play) if ansible_limit is defined else [] }}"
+  ansible.builtin.command:
+    argv: "{{ ['/usr/bin/chinthe', 'reload', '--cluster'] + chinthe_left_out | map('regex_replace', '^', '--without=') | list }}"
   register: chinthe_reload
   run_once: true
   changed_when: chinthe_reload.rc == 0

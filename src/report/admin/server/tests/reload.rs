@@ -1,7 +1,7 @@
 //! Tests of `/api/v1/reload`.
 
 use super::*;
-use crate::admin::{ClientError, Reloaded};
+use crate::admin::{ClientError, ReloadScope, Reloaded};
 
 const PATH: &str = "/api/v1/reload";
 const REPORT: &str = "error: a.toml:1:2: unknown key\nhint: remove it\n";
@@ -41,11 +41,18 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
     let server = Server::start("reload");
     let target = Target::Socket(server.socket.clone());
     assert_eq!(
-        crate::admin::reload(&target, None, true).expect("it is reloaded"),
+        crate::admin::reload(
+            &target,
+            None,
+            &ReloadScope::Cluster {
+                without: Vec::new()
+            }
+        )
+        .expect("it is reloaded"),
         reloaded()
     );
     assert!(
-        crate::admin::reload(&target, None, false)
+        crate::admin::reload(&target, None, &ReloadScope::Node)
             .expect("it is reloaded")
             .others
             .is_empty()
@@ -56,7 +63,7 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
 fn the_client_gets_the_whole_report_about_an_invalid_file() {
     let server = overrides::with_token("reload-refused");
     let target = Target::Tcp("127.0.0.1".into(), server.port);
-    match crate::admin::reload(&target, Some(overrides::TOKEN), false) {
+    match crate::admin::reload(&target, Some(overrides::TOKEN), &ReloadScope::Node) {
         Err(ClientError::Declined(report)) => assert_eq!(report.to_string(), REPORT.trim_end()),
         other => panic!("{other:?}"),
     }
