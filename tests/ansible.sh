@@ -6,6 +6,7 @@
 ANSIBLE_TESTS=(
     ansible_sets_up_fresh_machines_behind_ufw_and_firewalld
     ansible_changes_nothing_in_a_second_run
+    ansible_stops_in_a_checkout_without_the_secret_or_with_another_one
     ansible_opens_the_tunnel_only_for_vips_that_need_it
     ansible_opens_the_forward_chain_only_for_backends_of_the_kernel
     ansible_applies_a_changed_file_and_opens_its_ports
@@ -101,6 +102,17 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
 ansible_changes_nothing_in_a_second_run() {
     run_playbook
     has_changed_nothing
+}
+
+ansible_stops_in_a_checkout_without_the_secret_or_with_another_one() {
+    mv "$CLUSTER/secret" "$WORK/secret"
+    fails run_playbook
+    grep 'The file `secret` is missing' "$WORK/ansible.log"
+    [ ! -e "$CLUSTER/secret" ]
+    "$PACKAGES/1/chinthe" secret >"$CLUSTER/secret"
+    fails run_playbook
+    cmp "$WORK/secret" "$WORK/ha1/etc/chinthe/secret"
+    mv "$WORK/secret" "$CLUSTER/secret"
 }
 
 ansible_opens_the_tunnel_only_for_vips_that_need_it() {
@@ -205,7 +217,7 @@ ansible_adds_a_node_changes_the_secret_and_closes_old_ports() {
     on ha3 systemctl stop nginx
     "$PACKAGES/1/chinthe" secret >"$CLUSTER/secret"
     # The change of the secret also has to work with fewer forks than nodes.
-    run_playbook --forks 1 --extra-vars "'{chinthe_clients: [192.168.56.0/30]}'"
+    run_playbook --forks 1 --extra-vars "'{chinthe_clients: [192.168.56.0/30], chinthe_rotate_secret: true}'"
     for name in ha1 ha2 ha3; do
         cmp "$CLUSTER/secret" "$WORK/$name/etc/chinthe/secret"
         has_file $name "$CLUSTER/chinthe.toml"
@@ -236,7 +248,11 @@ ansible_replaces_a_dead_node_at_another_address_and_removes_a_dead_node() {
     boot_with_ssh ha3 192.168.56.24
     run_playbook
     for name in ha1 ha2 ha3; do await on $name chinthe status; done
-    ansible_loses_ha3 '/^ha3 /d; s/, ha3 = 99//'
+    # A backend changes while ha3 is off.
+    ansible_loses_ha3 's/^name = "web2"/&\nweight = 2/'
+    run_playbook --limit "'!ha3'"
+    for name in ha1 ha2; do { on $name chinthe status || true; } | grep -E '^ +web2 .* ready +2 '; done
+    sed -i '/^ha3 /d; s/, ha3 = 99//; /^weight = 2$/d' "$CLUSTER"/{inventory.ini,chinthe.toml}
     run_playbook
     for name in ha1 ha2; do
         has_file $name config/post.toml

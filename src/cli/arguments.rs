@@ -36,13 +36,14 @@ pub(super) struct Arguments {
 pub(super) enum Command {
     /// Write the first configuration and the secret of a node, and check the host
     #[command(after_help = "\
-Run the same command on every node. Begin with the first `--node`: it creates the secret. The other nodes read the secret from a \
+Run the same command on every node. Begin with the first `--node`: it creates the secret, unless standard input has one. The other nodes read the secret from a \
 prompt or from standard input. No file is overwritten.
 Exit status: 0 the files are written, even if the check of the host finds errors; 1 they are not.
 
 Examples:
   sudo chinthe init --vip 192.0.2.69 --node ha1=192.0.2.21 --node ha2=192.0.2.22
-  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --backend web1")]
+  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --backend web1
+  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --listen 443")]
     Init(InitArguments),
     /// Run the daemon
     #[command(after_help = "\
@@ -270,9 +271,9 @@ pub(super) struct InitArguments {
     /// A load balancer node; once for each. The first one is the preferred holder of the VIP
     #[arg(long, value_name = "NAME=ADDRESS", required = true, value_parser = parse_node)]
     pub(super) node: Vec<(String, IpAddr)>,
-    /// The TCP port for clients; without it, the nodes only provide the VIP
-    #[arg(long, value_name = "[ADDRESS:]PORT", requires = "backend")]
-    pub(super) listen: Option<String>,
+    /// A TCP port for clients; once for each. Without `--backend`, it is that of a program on the nodes, which is then checked
+    #[arg(long, value_name = "[ADDRESS:]PORT")]
+    pub(super) listen: Vec<String>,
     /// A server that gets connections; once for each. The default port is that of `--listen`
     #[arg(long, value_name = "HOST[:PORT]", requires = "listen")]
     pub(super) backend: Vec<String>,

@@ -8,23 +8,36 @@ use crate::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
+    Ok(if report(arguments, &[])? {
+        ExitCode::from(FAILED)
+    } else {
+        ExitCode::SUCCESS
+    })
+}
+
+/// Prints the findings, and returns whether one is an error. The firewall also has to admit the TCP
+/// ports in `further_ports`.
+pub(super) fn report(
+    arguments: &HostArguments,
+    further_ports: &[u16],
+) -> Result<bool, ErrorReport> {
     let (config, lints) = config::load(&arguments.config)?;
     print_error(&config::warnings(
         &arguments.config.display().to_string(),
         &lints,
     ));
-    let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;
+    let findings = doctor::examine(
+        &arguments.config,
+        config,
+        arguments.node.as_deref(),
+        further_ports,
+    )?;
     let report: String = findings
         .iter()
         .map(|finding| format!("{finding}\n"))
         .collect();
     print_report(&format!("{report}\n{}\n", summary(&findings)))?;
-    let has_error = findings.iter().any(|finding| finding.level == Level::Error);
-    Ok(if has_error {
-        ExitCode::from(FAILED)
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(findings.iter().any(|finding| finding.level == Level::Error))
 }
 
 fn summary(findings: &[Finding]) -> String {

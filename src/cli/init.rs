@@ -1,7 +1,7 @@
 //! `chinthe init`: writes the first configuration and the secret of a node.
 //!
-//! All nodes run the same command. The first `--node` creates the secret, and the others read it
-//! from standard input.
+//! All nodes run the same command. The first `--node` creates the secret, unless its standard
+//! input has one. The others read it from standard input.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, Read, Write};
@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::arguments::{HostArguments, InitArguments};
@@ -20,6 +21,12 @@ use chinthe_privileged::launcher::privileges::User;
 /// The limit for the secret on standard input, in bytes.
 const LONGEST_LINE: u64 = 64 * 1024;
 
+/// After this time without input, the operator is told what the command waits for.
+const QUIET_TIME: Timespec = Timespec {
+    tv_sec: 1,
+    tv_nsec: 0,
+};
+
 pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
     let file = &arguments.config;
     if file.symlink_metadata().is_ok() {
@@ -30,13 +37,27 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
     let (config, node) = check(&text)?;
     let secret_file = config::secret_path(&config);
     let first = &arguments.node[0].0;
-    if secret_file.symlink_metadata().is_ok() {
+    let has_secret = secret_file.symlink_metadata().is_ok();
+    let is_needed = !has_secret && node != *first;
+    let given = read_secret(first, &secret_file, is_needed)?;
+    if has_secret {
+        let is_kept =
+            |given: Vec<u8>| fs::read(&secret_file).is_ok_and(|kept| kept.trim_ascii() == given);
+        if !given.is_none_or(is_kept) {
+            let message = format!(
+                "`{}` has another secret than standard input",
+                secret_file.display()
+            );
+            return Err(
+                Failure::new(message, "remove that file if its secret is the wrong one").into(),
+            );
+        }
         print_report(&format!("kept the secret in `{}`\n", secret_file.display()))?;
     } else {
-        let secret = if node == *first {
-            super::secret::create()?.into()
-        } else {
-            read_secret(first, &secret_file)?
+        let which = if given.is_some() { "the" } else { "a new" };
+        let secret = match given {
+            Some(secret) => secret,
+            None => super::secret::create()?.into(),
         };
         let user = User::find(None).map_err(|error| {
             Failure::new(
@@ -51,7 +72,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
             user.owner(),
         )?;
         print_report(&format!(
-            "wrote the secret to `{}`\n",
+            "wrote {which} secret to `{}`\n",
             secret_file.display()
         ))?;
     }
@@ -60,21 +81,29 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
         "wrote the configuration to `{}`\n\n",
         file.display()
     ))?;
-    super::doctor::run(&HostArguments {
+    let local_ports: Vec<_> = listeners(arguments)?
+        .iter()
+        .filter(|_| arguments.backend.is_empty())
+        .map(SocketAddr::port)
+        .collect();
+    let host = HostArguments {
         config: file.clone(),
         node: None,
-    })?;
-    print_report(
-        "\nRun the firewall commands above, if there are any. Then start this node:\n  sudo systemctl enable --now chinthe\n",
-    )?;
+    };
+    let has_error = super::doctor::report(&host, &local_ports)?;
     if node == *first && arguments.node.len() > 1 {
         let words = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
         let secret_file = secret_file.display();
         print_report(&format!(
-            "\nUntil the other nodes run, errors about them are normal. On each of them, run:\n  sudo chinthe {words}\n\
+            "\nThe other nodes don't answer until they run. On each of them, run:\n  sudo chinthe {words}\n\
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"
         ))?;
     }
+    print_report(if has_error {
+        "\nThis node is not ready to start. Repair the errors above; `sudo chinthe doctor` checks again.\n"
+    } else {
+        "\nRun the firewall commands above, if there are any. Then start this node:\n  sudo systemctl enable --now chinthe\n"
+    })?;
     Ok(())
 }
 
@@ -86,7 +115,7 @@ pub(super) fn example() -> String {
             ("ha1".into(), [192, 0, 2, 21].into()),
             ("ha2".into(), [192, 0, 2, 22].into()),
         ],
-        listen: Some("80".into()),
+        listen: vec!["80".into()],
         backend: vec!["192.0.2.11".into(), "192.0.2.12".into()],
         name: "myweb".into(),
         ..InitArguments::default()
@@ -128,38 +157,94 @@ fn configuration(arguments: &InitArguments) -> Result<String, Failure> {
         "# The node with the highest priority holds the virtual IP. The default is 100.".into(),
     );
     lines.push(format!("priority = {{ {} = 101 }}", key(&node[0].0)));
-    if let Some(listen) = &arguments.listen {
-        let any = if vip.contains(':') {
-            IpAddr::from(Ipv6Addr::UNSPECIFIED)
-        } else {
-            Ipv4Addr::UNSPECIFIED.into()
-        };
-        let address = listen
-            .parse()
-            .map(|port| SocketAddr::new(any, port))
-            .ok()
-            .or(config::parse_listen(listen));
-        let address = address.ok_or_else(|| {
-            Failure::new(
-                format!("`--listen {listen}` has no valid port"),
-                "write 80, or 192.0.2.1:80",
-            )
-        })?;
-        lines.push("# A node that reaches a healthy backend gets 2 more.".into());
-        lines.push(format!("track = [{{ service = {name:?}, weight = 2 }}]"));
-        lines.push(format!(
-            "\n[[service]]\nname = {name:?}\nlisten = [\"{address}\"]"
-        ));
-        for (backend, number) in arguments.backend.iter().zip(1..) {
-            // The check of the file reports an invalid one.
-            let backend = config::parse_endpoint(backend, Some(address.port()))
-                .map_or(backend.clone(), |valid| valid.to_string());
-            lines.push(format!(
-                "\n[[service.backend]]\nname = \"web{number}\"\naddress = {backend:?}"
-            ));
-        }
+    let listeners = listeners(arguments)?;
+    match (&listeners[..], &arguments.backend[..]) {
+        ([], _) => {}
+        (_, []) => lines.extend(local_program_lines(&listeners)?),
+        (_, backends) => lines.extend(service_lines(name, &listeners, backends)),
     }
     Ok(lines.join("\n") + "\n")
+}
+
+/// The addresses of `--listen`. A port alone is for all addresses of the VIP's IP version.
+fn listeners(arguments: &InitArguments) -> Result<Vec<SocketAddr>, Failure> {
+    let any = if arguments.vip.contains(':') {
+        IpAddr::from(Ipv6Addr::UNSPECIFIED)
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    };
+    let parse = |listen: &String| {
+        let with_any = listen.parse().map(|port| SocketAddr::new(any, port));
+        with_any
+            .ok()
+            .or(config::parse_listen(listen))
+            .ok_or_else(|| {
+                Failure::new(
+                    format!("`--listen {listen}` has no valid port"),
+                    "write 80, or 192.0.2.1:80",
+                )
+            })
+    };
+    arguments.listen.iter().map(parse).collect()
+}
+
+/// The end of the VIP's table, and the service.
+fn service_lines(name: &str, listeners: &[SocketAddr], backends: &[String]) -> Vec<String> {
+    let listen: Vec<_> = listeners.iter().map(ToString::to_string).collect();
+    let mut lines = vec![
+        "# A node that reaches a healthy backend gets 2 more.".into(),
+        format!("track = [{{ service = {name:?}, weight = 2 }}]"),
+        format!("\n[[service]]\nname = {name:?}\nlisten = {listen:?}"),
+    ];
+    let port = listeners[0].port();
+    let has_several_ports = listeners.iter().any(|address| address.port() != port);
+    let has_port = |backend: &String| config::parse_endpoint(backend, None).is_ok();
+    if has_several_ports && !backends.iter().any(has_port) {
+        lines.push("# Each client gets the port that it has used. The port of a backend is for its health check.\nkeep_port = true".into());
+    }
+    for (backend, number) in backends.iter().zip(1..) {
+        // The check of the file reports an invalid one.
+        let backend = config::parse_endpoint(backend, Some(port))
+            .map_or(backend.clone(), |valid| valid.to_string());
+        lines.push(format!(
+            "\n[[service.backend]]\nname = \"web{number}\"\naddress = {backend:?}"
+        ));
+    }
+    lines
+}
+
+/// The end of the VIP's table, and a check for each port of a program on the nodes.
+fn local_program_lines(listeners: &[SocketAddr]) -> Result<Vec<String>, Failure> {
+    if let Some(address) = listeners
+        .iter()
+        .find(|address| !address.ip().is_unspecified())
+    {
+        return Err(Failure::new(
+            format!("`--listen {address}` has an address, but there is no `--backend`"),
+            "for a program on the nodes, write only its port; it has to listen on all addresses",
+        ));
+    }
+    let ports: Vec<_> = listeners.iter().map(SocketAddr::port).collect();
+    let tracks: Vec<_> = ports
+        .iter()
+        .map(|port| format!("{{ check = \"port_{port}\" }}"))
+        .collect();
+    let mut lines = vec![
+        "# Only a node on which the program accepts connections can hold the virtual IP.".into(),
+        format!("track = [{}]", tracks.join(", ")),
+        "# When the virtual IP moves, the program's connections get a reset, so that only one node serves.".into(),
+        "# With this line they continue on the old node. That is right for a proxy or a web server, and".into(),
+        "# wrong for a database or a message broker.".into(),
+        format!("# local_ports = {ports:?}"),
+    ];
+    for address in listeners {
+        let port = address.port();
+        lines.push(format!(
+            "\n[[check]]\nname = \"port_{port}\"\ntype = \"tcp\"\nport = {port}"
+        ));
+        lines.extend(address.is_ipv6().then(|| "address = \"::1\"".into()));
+    }
+    Ok(lines)
 }
 
 /// Checks that the text is a configuration for this host. Returns it with the name of this node.
@@ -195,14 +280,28 @@ fn check(text: &str) -> Result<(Config, String), ErrorReport> {
     Ok((config, node))
 }
 
-/// Reads one line from standard input. A terminal doesn't show it.
-fn read_secret(first_node: &str, file: &Path) -> Result<Vec<u8>, Failure> {
+/// Reads the secret from one line of standard input. A terminal is only asked if the secret
+/// `is_needed`, and doesn't show it. `None` if there is none, and none is needed.
+fn read_secret(first_node: &str, file: &Path, is_needed: bool) -> Result<Option<Vec<u8>>, Failure> {
     let source = format!("`sudo cat {}` on {first_node} shows it", file.display());
     let terminal = tcgetattr(io::stdin()).ok();
     if let Some(mut hidden) = terminal.clone() {
+        if !is_needed {
+            return Ok(None);
+        }
         hidden.local_modes = (hidden.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &hidden);
         print_error(&format!("The cluster's secret ({source}): "));
+    } else if !is_needed
+        && poll(
+            &mut [PollFd::new(&io::stdin(), PollFlags::IN)],
+            Some(&QUIET_TIME),
+        ) == Ok(0)
+    {
+        // `ssh` passes its own terminal on as a pipe. But the secret may also just be late.
+        print_error(
+            "Waiting for the cluster's secret on standard input. If there is none, press Enter.\n",
+        );
     }
     let mut line = Vec::new();
     // After an error the line is too short.
@@ -213,6 +312,9 @@ fn read_secret(first_node: &str, file: &Path) -> Result<Vec<u8>, Failure> {
     if let Some(visible) = terminal {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &visible);
     }
+    if line.trim_ascii().is_empty() && !is_needed {
+        return Ok(None);
+    }
     let secret = config::Secret::new(line.trim_ascii()).ok_or_else(|| {
         let hint = format!("run `chinthe init` on {first_node} first; then {source}");
         Failure::new(
@@ -220,7 +322,7 @@ fn read_secret(first_node: &str, file: &Path) -> Result<Vec<u8>, Failure> {
             hint,
         )
     })?;
-    Ok(secret.as_bytes().to_vec())
+    Ok(Some(secret.as_bytes().to_vec()))
 }
 
 /// Creates a file and its directory, or leaves no file.

@@ -77,6 +77,7 @@ pub(super) fn check_ports(case: &Case, needed: &BTreeSet<(&'static str, u16)>) -
 pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
     let config = &case.config;
     let mut ports = BTreeSet::from([("udp", chinthe_peers::PORT)]);
+    ports.extend(case.further_ports.iter().map(|port| ("tcp", *port)));
     ports.extend(config.vips.iter().map(|vip| match vip.announce {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),

@@ -1,6 +1,7 @@
 //! `chinthe init`: from one command on each node to a cluster that serves.
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,6 +16,8 @@ use crate::support::scene::{self, PATIENCE, has_vip};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_same_command_on_each_node_gives_a_cluster_with_one_secret),
     test_fn!(a_wrong_argument_is_named_and_no_file_is_written),
+    test_fn!(the_first_node_uses_a_given_secret_and_keeps_no_other_one),
+    test_fn!(ports_without_backends_are_checked_and_looked_for_in_the_firewall),
 ];
 
 const ARGUMENTS: &str = "--vip 192.168.56.69 --node ha1=192.168.56.21 --node ha2=192.168.56.22 --listen 80 \
@@ -112,4 +115,63 @@ fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome
         assert!(!files(ha2).iter().any(|file| file.exists()), "{errors}");
     }
     Ok(())
+}
+
+fn the_first_node_uses_a_given_secret_and_keeps_no_other_one(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    let [config, secret] = files(ha1);
+    let given = lab.logs().join("given");
+    fs::write(&given, "a".repeat(40) + "\n")?;
+    init(ha1, &format!("{ARGUMENTS} --listen 443").replace(":80", ""))
+        .stdin(File::open(&given)?)
+        .succeed()?;
+    assert_eq!(fs::read(&secret)?, fs::read(&given)?);
+    assert!(fs::read_to_string(&config)?.contains("keep_port = true"));
+
+    fs::remove_file(&config)?;
+    fs::write(&given, "b".repeat(40))?;
+    let errors = init(ha1, ARGUMENTS)
+        .stdin(File::open(&given)?)
+        .exit_with(&[1])?;
+    assert!(
+        errors.contains("has another secret than standard input") && !config.exists(),
+        "{errors}"
+    );
+    Ok(())
+}
+
+fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    let rules = "table inet host { chain input { type filter hook input priority 0; policy drop; \
+                 udp dport 7780-7781 accept; tcp dport 8080 accept; }; }";
+    ha1.machine().command("nft").arg(rules).succeed()?;
+    let printed = init(
+        ha1,
+        "--vip 192.168.56.69 --node ha1=192.168.56.21 --listen 8080 --listen 8443",
+    )
+    .succeed()?;
+    assert!(
+        printed.contains("blocks 8443/tcp") && !printed.contains("start this node"),
+        "{printed}"
+    );
+    ha1.machine()
+        .command("nft")
+        .arg("delete table inet host")
+        .succeed()?;
+
+    let [config, _] = files(ha1);
+    assert!(fs::read_to_string(&config)?.contains("\n# local_ports = [8080, 8443]\n"));
+    fs::copy(config, ha1.config())?;
+    let listen = |port| {
+        ha1.machine()
+            .namespace()
+            .within(|| TcpListener::bind(("0.0.0.0", port)))
+    };
+    let (_first, second) = (listen(8080)?, listen(8443)?);
+    ha1.start()?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    drop(second);
+    Ok(lab.wait_for("ha1 to give it up", PATIENCE, || !has_vip(ha1.machine()))?)
 }

@@ -68,6 +68,7 @@ def main():
         has_text=module.sha256(FILE) == module.params["text_sha256"],
         # `secret.new` is left from a change that was interrupted.
         has_secret=read(SECRET).strip() == module.params["secret"] and not os.path.exists(SECRET + ".new"),
+        has_any_secret=os.path.exists(SECRET),
         has_previous_file=os.path.exists(FILE + ".previous"),
         **read_package(module),
         **read_process(module),

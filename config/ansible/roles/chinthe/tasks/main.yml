@@ -18,7 +18,7 @@
       ansible.builtin.assert:
         that:
           - ansible_play_batch | length == ansible_play_hosts_all | length
-          - chinthe_secret_text | length >= 32
+          - chinthe_secret_text | length not in range(1, 32)
         fail_msg: The role needs all nodes at once, without `serial`, and a secret of at least 32 characters.
         quiet: true
       run_once: true
@@ -28,6 +28,30 @@
         text_sha256: "{{ chinthe_text | hash('sha256') }}"
         secret: "{{ chinthe_secret_text }}"
       register: chinthe_before
+
+    - name: Check that the secret is that of the nodes
+      vars:
+        chinthe_states: "{{ ansible_play_hosts | map('extract', hostvars, 'chinthe_before') | selectattr('has_any_secret') | list }}"
+        # A stopped node may have missed a change of the secret, so the running ones count if there are any.
+        chinthe_witnesses: "{{ chinthe_states | selectattr('is_running') | list or chinthe_states }}"
+      ansible.builtin.assert:
+        that:
+          # The nodes outside `--limit` may have a secret, too.
+          - chinthe_secret_text | length > 0 or (chinthe_states | length == 0 and ansible_limit is not defined)
+          - chinthe_rotate_secret | bool or chinthe_witnesses | rejectattr('has_secret') | list | length == 0
+        fail_msg: >-
+          The file `secret` is missing, or the nodes have another secret. Copy theirs: `ssh NODE sudo cat /etc/chinthe/secret >secret`.
+          To give them the one in the file instead, add `--extra-vars chinthe_rotate_secret=true`.
+        quiet: true
+      run_once: true
+
+    - name: Create the secret of a new cluster
+      ansible.builtin.set_fact:
+        chinthe_secret_text: >-
+          {{ lookup('ansible.builtin.password', '/dev/null' if ansible_check_mode else playbook_dir ~ '/secret', length=48, chars=['ascii_letters', 'digits']) }}
+      when: chinthe_secret_text | length == 0
+      run_once: true
+      no_log: true
 
     - name: Find the package and the running nodes
       ansible.builtin.set_fact:
