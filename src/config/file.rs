@@ -520,9 +520,20 @@ impl Reader<'_, '_> {
                 .lint(&key.span(), message, format!("delete the line: {instead}"));
         }
         let known = || Setting::accepted_in(path).map(Setting::key);
-        let hint = match did_you_mean(key.get_ref(), known()) {
-            Some(meant) => format!("did you mean `{meant}`?"),
-            None => {
+        let mut elsewhere = crate::options::SETTINGS
+            .iter()
+            .filter(|setting| setting.key() == key.get_ref());
+        let only_table = elsewhere
+            .next()
+            .filter(|_| elsewhere.next().is_none())
+            .map(|setting| setting.table());
+        let hint = match (did_you_mean(key.get_ref(), known()), only_table) {
+            (Some(meant), _) => format!("did you mean `{meant}`?"),
+            (None, Some("")) => {
+                "it belongs at the beginning of the file, before the first table".into()
+            }
+            (None, Some(table)) => format!("it belongs in `{table}`"),
+            (None, None) => {
                 format!(
                     "known keys: {}",
                     known()

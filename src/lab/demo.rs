@@ -84,7 +84,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     println!();
     if delayed > 0 {
         println!(
-            "{delayed} requests needed a second or more, the time until TCP repeats a lost packet."
+            "{delayed} requests began during an interruption, and waited a second until TCP repeated their first packet."
         );
     }
     let answered = client.total().answered();
