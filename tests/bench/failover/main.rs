@@ -21,6 +21,7 @@ mod cost;
 mod fault;
 mod growth;
 mod init;
+mod largest;
 mod limits;
 mod load;
 mod options;
@@ -44,7 +45,7 @@ use std::process::ExitCode;
 
 use contender::CONTENDERS;
 use fault::FAULTS;
-use options::{HELP, Options, Request};
+use options::{HELP, OURS, Options, Request, THEIRS};
 use record::{Phase, Report, Run};
 
 fn main() -> ExitCode {
@@ -66,6 +67,8 @@ fn main() -> ExitCode {
         [growth::ARGUMENT, contender, vips, backends] => {
             return exit(growth::one(contender, vips, backends));
         }
+        [largest::ARGUMENT, vips, backends] => return exit(largest::one(vips, backends)),
+        ["--limits", ..] => return exit(largest::main()),
         ["--growth", ref rest @ ..] => {
             let chart = rest.iter().copied().find(|word| *word != "--bench");
             return exit(growth::main(chart).map(|()| ExitCode::SUCCESS));
@@ -75,8 +78,8 @@ fn main() -> ExitCode {
     match Request::read(arguments.into_iter()) {
         Ok(Request::Run(options)) => {
             let report = sweep::sweep(&options);
-            if options.smoke {
-                return smoke(&report, &options);
+            if options.compares {
+                return compare(&report, &options);
             }
             sweep::print(&report, &options);
             let charts = [
@@ -127,23 +130,40 @@ fn exit(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 /// Set this variable to 1 to fail instead of skipping contenders with missing programs.
 const REQUIRE: &str = "CHINTHE_REQUIRE_PEERS";
 
-/// Checks that the VIP of every contender moved and returned. This tests the benchmark, not the
-/// speed, which depends on other programs on the machine.
-fn smoke(report: &Report, options: &Options) -> ExitCode {
+/// Checks that the VIP moved and returned in every run, and that chinthe's median is not the longer
+/// one. The runs alternate, so other programs on the machine slow both contenders.
+fn compare(report: &Report, options: &Options) -> ExitCode {
+    if !report.left_out.is_empty() && !env::var(REQUIRE).is_ok_and(|value| value == "1") {
+        println!("0 passed, 0 failed, 1 skipped");
+        return ExitCode::SUCCESS;
+    }
     let settled = |phase: &Option<Phase>| {
         phase
             .as_ref()
             .is_some_and(|phase| phase.settled_ms.is_some())
     };
     let well = |run: &&Run| settled(&run.fault_phase) && settled(&run.end_phase);
-    let passed = report.runs.iter().filter(well).count();
-    let required = env::var(REQUIRE).is_ok_and(|value| value == "1");
-    let skipped = if required { 0 } else { report.left_out.len() };
-    let failed = options.contenders.len() - passed - skipped;
-    println!("{passed} passed, {failed} failed, {skipped} skipped");
-    if failed == 0 {
+    let [theirs, ours] = [THEIRS, OURS].map(|contender| {
+        let runs = report
+            .runs
+            .iter()
+            .filter(well)
+            .filter(|run| run.contender == contender);
+        let mut gaps: Vec<f64> = runs
+            .filter_map(|run| Some(run.fault_phase.as_ref()?.gap_ms))
+            .collect();
+        gaps.sort_by(f64::total_cmp);
+        println!("{contender}: {gaps:.0?} ms without an answer");
+        (gaps.len() == options.runs).then(|| gaps[gaps.len() / 2])
+    });
+    if ours
+        .zip(theirs)
+        .is_some_and(|(ours, theirs)| ours <= theirs)
+    {
+        println!("1 passed, 0 failed, 0 skipped");
         ExitCode::SUCCESS
     } else {
+        println!("0 passed, 1 failed, 0 skipped");
         ExitCode::FAILURE
     }
 }

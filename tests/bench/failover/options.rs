@@ -6,6 +6,10 @@ use std::time::Duration;
 use crate::contender::{CONTENDERS, Contender};
 use crate::fault::{FAULTS, Fault};
 
+/// The contenders of `--compare`. Both send an advertisement every 100 ms.
+pub(crate) const THEIRS: &str = "expert";
+pub(crate) const OURS: &str = "none-2";
+
 /// The selected runs.
 #[derive(Debug)]
 pub(crate) struct Options {
@@ -25,8 +29,8 @@ pub(crate) struct Options {
     pub(crate) picture: Option<PathBuf>,
     /// The file for a chart of the fault `scale` as SVG.
     pub(crate) scale_picture: Option<PathBuf>,
-    /// Only check that the benchmark works.
-    pub(crate) smoke: bool,
+    /// Fail if chinthe takes over more slowly than keepalived.
+    pub(crate) compares: bool,
 }
 
 /// The command line.
@@ -51,7 +55,8 @@ Usage: cargo bench --bench failover -- [OPTIONS]
   --picture FILE    write a chart of the medians as SVG
   --scale-picture FILE  write a chart of the fault `scale` as SVG
   --growth [FILE]   instead: the cost with many VIPs and backends, with a chart as SVG
-  --smoke           only check that the benchmark works
+  --limits          instead: everyday changes with 10,000 backends, and with 500 VIPs
+  --compare         five power-offs beside keepalived; fails if chinthe's median is longer
   --list            list faults and contenders
 
 The variable CHINTHE_PROGRAM names another build of chinthe to measure, by its absolute path.
@@ -76,7 +81,7 @@ impl Request {
             output: PathBuf::from(concat!(env!("CARGO_TARGET_TMPDIR"), "/failover.json")),
             picture: None,
             scale_picture: None,
-            smoke: false,
+            compares: false,
         };
         let mut arguments = arguments;
         while let Some(argument) = arguments.next() {
@@ -110,12 +115,12 @@ impl Request {
                 "--output" => options.output = value()?.into(),
                 "--picture" => options.picture = Some(value()?.into()),
                 "--scale-picture" => options.scale_picture = Some(value()?.into()),
-                "--smoke" => {
-                    options.smoke = true;
-                    options.runs = 1;
+                "--compare" => {
+                    options.compares = true;
+                    options.runs = 5;
                     options.jobs = 1;
                     options.faults = vec![Fault::PowerOff];
-                    let names = ["expert-10ms", "none-2-10ms"];
+                    let names = [THEIRS, OURS];
                     options
                         .contenders
                         .retain(|contender| names.contains(&contender.name));
