@@ -103,7 +103,7 @@ fn a_client_of_a_primary_that_refuses_waits_for_the_verdict_and_gets_the_backup(
     let backup = Backend::greeting("backup");
     let backends = [(primary, 1), (backup.address, 1)];
     // Without the wait, a client would get two attempts.
-    let service = Service::start_with(&backends, with_connect_timeout(Duration::from_millis(300)));
+    let service = with_connect_timeout(Duration::from_millis(300)).start(&backends);
     let targets = targets(&backends);
     service.set_pool(&Pool {
         targets: vec![targets[0]],
