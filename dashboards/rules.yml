@@ -274,7 +274,7 @@ groups:
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
             kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
             kind!~"connection_limit|connection_table_full|out_of_resources|connections_fail|backend_down",
-            kind!~"address_differs|node_unknown|backend_unavailable|subnet_unknown|path_check_blocked|node_late|secret_changes|hand_back_delayed"
+            kind!~"address_differs|node_unknown|backend_unavailable|subnet_unknown|path_check_blocked|draining_unavailable|node_late|secret_changes|hand_back_delayed"
           } > 0
             unless (
               cluster_kind:chinthe_problems:max{kind=~"clients_unreachable|node_not_ready"}

@@ -407,8 +407,10 @@ settings! {
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
     VIP_TRACK_REVERSE: bool = "vip.track.reverse", Kind::Flag, Default("false"), Reload,
         "Swap healthy and not healthy.";
+    VIP_LOCAL_PORTS: Vec<u16> = "vip.local_ports", Kind::List(&Kind::Integer(1, 65535)), Commented("[80, 443]"), Reload,
+        "TCP ports of programs on the nodes that may serve on several nodes at once, such as nginx or haproxy. Their connections continue on the old node after a planned move. Those of all other local programs get a reset. Never list a broker or a database.";
     VIP_DRAIN_TIMEOUT: Duration = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
-        "When the virtual IP moves as planned, the open connections of other programs on the old node, such as nginx or a database, continue for this time. \"0s\" resets them at once, and so does a failed check in `track`. A service has its own `drain_timeout`.";
+        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
         "Routes that a node has while it has the virtual IP. An IPv4 route has the virtual IP as its source address. keepalived: `virtual_routes`.";
     VIP_ROUTES_TO: Destination = "vip.routes.to", Kind::Destination, Required("\"default\""), Reload,

@@ -39,6 +39,10 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         }
     }
     let mut vips = vips(file, findings);
+    for vip in &mut vips {
+        let mut listeners = services.iter().flat_map(|service| &service.listen);
+        vip.has_service = listeners.any(|at| vip.is_served_at(at.ip()));
+    }
     resolve_spreading(&mut vips, &services, file, findings);
     unique_names(
         "check",

@@ -17,6 +17,9 @@ use super::vrrp::vrrp;
 use super::words::{Active, Announce, QuorumKind};
 use super::{ADDRESS_OWNER, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, TUNNEL, Vrrp};
 
+/// The largest number of `local_ports` of all VIPs together. The guard gets them in one packet.
+const MAX_LOCAL_PORTS: usize = 1024;
+
 /// `[[vip]]`: one or more addresses that move together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vip {
@@ -54,7 +57,11 @@ pub struct Vip {
     /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without
     /// a group.
     pub leader: Option<String>,
-    /// How long the connections of local programs continue after a planned move.
+    /// Whether a service listens on one of the addresses.
+    pub has_service: bool,
+    /// The TCP ports of local programs that may serve on several nodes at once.
+    pub local_ports: BTreeSet<u16>,
+    /// How long the connections at `local_ports` continue after a planned move.
     pub drain_timeout: Duration,
     /// The routes that come and go with the addresses.
     pub routes: Vec<Route>,
@@ -114,6 +121,8 @@ impl Vip {
             track: track.collect(),
             leader: self.leader.as_deref().map(vip_id),
             has_notify: !self.notify.is_empty(),
+            has_service: self.has_service,
+            has_local_ports: !self.local_ports.is_empty(),
             drain_timeout: self.drain_timeout,
             is_all_active: self.active == Active::All,
             checks_spreading: self.checks_spreading,
@@ -195,6 +204,7 @@ pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
     no_holder_without_votes(file, &vips, findings);
     not_too_many_vips(file, findings);
     not_too_many_routes(file, findings);
+    not_too_many_local_ports(file, findings);
     unique_vip_addresses(file, findings);
     no_node_as_vip(file, findings);
     vips
@@ -219,6 +229,8 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         probe: section.get(key::VIP_PROBE),
         track: tracks(section, known, findings),
         leader: None,
+        has_service: false,
+        local_ports: section.get(key::VIP_LOCAL_PORTS).into_iter().collect(),
         drain_timeout: section.get(key::VIP_DRAIN_TIMEOUT),
         routes: routes(section, findings),
         notify: Notify {
@@ -488,6 +500,19 @@ fn not_too_many_vips(file: &Section, findings: &mut Findings<'_>) {
         );
         let hint = "distribute them over several clusters, each with its own nodes";
         findings.problem(&address.span, message, hint);
+    }
+}
+
+fn not_too_many_local_ports(file: &Section, findings: &mut Findings<'_>) {
+    let vips = file.sections(key::VIP).iter();
+    let mut ports = vips.flat_map(|vip| vip.list_at(key::VIP_LOCAL_PORTS));
+    if let Some(port) = ports.nth(MAX_LOCAL_PORTS) {
+        let message = format!("all `local_ports` together have more than {MAX_LOCAL_PORTS} ports");
+        findings.problem(
+            &port.span,
+            message,
+            "list only the ports that have long connections",
+        );
     }
 }
 

@@ -94,7 +94,10 @@ pub enum Input {
     ConnectionsCounted { vip: VipId, connections: u64 },
     /// The kernel does not allow a VIP to drain. Its open connections have ended.
     NotDraining { vip: VipId },
-    /// Whether the packets that the holder of a VIP spreads arrive on this node.
+    /// Whether the kernel refuses the rules that pass packets to other nodes.
+    RingRefused(bool),
+    /// Whether the packets that [`Shares::peer`](crate::guard::Shares::peer) passes on arrive on
+    /// this node.
     Reached { vip: VipId, is_reached: bool },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::setup::instance::Instance;
 use chinthe_config::{
-    ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts,
-    VipAddress,
+    ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort,
+    SpreadPorts, VipAddress,
 };
 use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
@@ -166,7 +166,7 @@ impl GuardSupervisor {
 
     /// Passes on how the new connections of a VIP are spread.
     pub(super) fn set_shares(&mut self, vip: &VipInstance) {
-        self.order(&Order::SetShares(vip.id(), vip.shares().cloned()));
+        self.order(&Order::SetShares(vip.id(), vip.shares().clone()));
     }
 
     /// Seals and opens messages with other secrets from now on. The first one seals.
@@ -271,10 +271,7 @@ impl GuardSupervisor {
                     self.former_addresses.clear();
                     self.former_routes.clear();
                 }
-                core.vips()
-                    .iter()
-                    .filter(|vip| vip.shares().is_some())
-                    .for_each(|vip| self.set_shares(vip));
+                core.vips().iter().for_each(|vip| self.set_shares(vip));
             }
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
@@ -320,6 +317,10 @@ impl GuardSupervisor {
                     .record(&address, &interface, removed);
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
+            // The log of the start has the kernel's missing features.
+            Report::Rejected(part @ (Part::Ring | Part::Spreading), Some(reason)) => {
+                self.rejected.insert(part, reason);
+            }
             Report::Rejected(part, Some(reason)) => {
                 Event::GuardTrouble {
                     error: &format!("the kernel refuses {reason}"),
@@ -400,18 +401,31 @@ impl GuardSupervisor {
         self.former_routes.extend(former.map(|(_, route)| route));
     }
 
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem<'_>> {
-        self.rejected.iter().map(|(part, reason)| {
+    pub(super) fn problems<'a>(&'a self, core: &'a Core) -> impl Iterator<Item = Problem<'a>> {
+        let refusal = [Part::Ring, Part::Spreading]
+            .iter()
+            .find_map(|part| self.rejected.get(part));
+        let no_draining = core
+            .vips()
+            .iter()
+            .find(|vip| vip.cannot_drain())
+            .map(|vip| Problem::DrainingUnavailable {
+                vip: vip.name(),
+                refusal: refusal.map(String::as_str),
+            });
+        let spreads = self.vips.iter().any(|vip| vip.is_all_active);
+        let refusals = self.rejected.iter().filter_map(move |(part, reason)| {
             let hint = match part {
+                Part::Spreading if spreads => "it needs the modules nft_fwd_netdev and nft_hash, outside of a user namespace; `active = \"holder\"` works without them",
+                Part::Spreading | Part::Ring => return None,
                 Part::Routes => "the gateway has to be in the subnet of the VIP, written with its prefix length, or of another address",
                 Part::SharedPorts => "it needs the module nft_tproxy; `share_port = false` works without it",
-                Part::Spreading => "it needs the modules nft_fwd_netdev and nft_hash; `active = \"holder\"` works without them",
                 Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
                 Part::OwnPackets => "it needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT",
                 Part::TunnelRules => "it needs nf_tables; without the rules, other machines can send into the tunnel",
             };
-            Problem::KernelRefuses { reason, hint }
-        })
+            Some(Problem::KernelRefuses { reason, hint }) });
+        refusals.chain(no_draining)
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
@@ -508,6 +522,8 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
             is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
             interface,
             is_routed: vip.announce == Announce::Route,
+            is_all_active: vip.active == Active::All,
+            local_ports: vip.local_ports.clone(),
             inherited: Inherited::default(),
         });
     vips.collect()

@@ -302,9 +302,15 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     let last_bits =
         u8::from(vip.serves) << 5 | u8::from(vip.starting) << 6 | u8::from(vip.is_worse) << 7;
     out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | last_bits);
-    out.push(
-        vip.reaches_gateway
-            .map_or(0, |answers| u8::from(answers) + 1),
+    // Two bits for the gateway, and one that shows whether a number of connections follows.
+    let gateway = vip
+        .reaches_gateway
+        .map_or(0, |answers| u8::from(answers) + 1);
+    out.push(gateway | u8::from(vip.draining_connections.is_some()) << 2);
+    out.extend(
+        vip.draining_connections
+            .into_iter()
+            .flat_map(u32::to_be_bytes),
     );
     out.push(vip.restraint.map_or(0, |reason| reason as u8 + 1));
     if let Some(Objection {
@@ -378,7 +384,9 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
         Some(PathFailure::Avoided),
         None,
     ][usize::from(more >> 3 & 3)];
-    let reaches_gateway = input.u8()?.checked_sub(1).map(|answers| answers > 0);
+    let last = input.u8()?;
+    let reaches_gateway = (last & 3).checked_sub(1).map(|answers| answers > 0);
+    let draining_connections = (last >> 2 & 1 == 1).then(|| input.u32()).transpose()?;
     let restraint = input.u8()?.checked_sub(1).map(reason);
     let objection = if has_objection {
         Some(Objection {
@@ -409,6 +417,7 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
         backends_reached_ago,
         neighbour,
         in_ring,
+        draining_connections,
         serves,
         path,
         path_failure,
@@ -591,6 +600,7 @@ mod tests {
                 backends_reached_ago: Some(Duration::from_millis(7)),
                 neighbour: Some("2001:db8::7".parse().expect("an address")),
                 in_ring: true,
+                draining_connections: None,
                 serves: true,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
@@ -644,6 +654,7 @@ mod tests {
                     backends_reached_ago: None,
                     neighbour: None,
                     in_ring: false,
+                    draining_connections: None,
                     serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,
@@ -794,5 +805,19 @@ mod tests {
                 prop_assert_eq!(decode(&encode(&message)), Ok(message));
             }
         }
+    }
+
+    #[test]
+    fn an_advertisement_has_the_number_of_draining_connections() {
+        let message = Message::Advertisement(Advertisement {
+            vips: vec![VipAdvertisement {
+                effective_priority: 100,
+                reaches_gateway: Some(true),
+                draining_connections: Some(70_000),
+                ..VipAdvertisement::default()
+            }],
+            ..advertisement()
+        });
+        assert_eq!(decode(&encode(&message)), Ok(message));
     }
 }

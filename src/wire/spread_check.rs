@@ -1,9 +1,9 @@
-//! The datagram with which a node finds out whether the packets that the holder of a VIP spreads
-//! can reach it.
+//! The datagram with which a node finds out whether the packets of a VIP that a peer passes on can
+//! reach it.
 //!
-//! The node sends it to the holder's link-layer address, from the VIP to a foreign address, like an
-//! answer to a client. The holder's kernel swaps the addresses and sends it back, like a client's
-//! packet. A switch that checks source addresses drops one of the two.
+//! The node sends it to the peer's MAC address, from the VIP to a foreign address, like a reply to
+//! a client. The peer's kernel swaps the addresses and sends it back, like a client's packet. A
+//! switch that checks source addresses drops one of the two.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -435,6 +435,8 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         has_notify: common.has_notify,
         is_all_active: common.is_all_active,
         checks_spreading: false,
+        has_service: true,
+        has_local_ports: false,
         is_routed: false,
     };
     let check = |check: usize| CheckSettings {

@@ -488,6 +488,8 @@ impl World {
             is_owner: false,
             interface: String::new(),
             is_routed: false,
+            is_all_active: false,
+            local_ports: [].into(),
             inherited: holds.get(&vip.id()).copied().unwrap_or_default(),
         };
         // A witness does not need the VIPs' interfaces.

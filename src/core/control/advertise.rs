@@ -339,6 +339,8 @@ mod tests {
                     drain_timeout: Duration::from_secs(3600),
                     is_all_active: false,
                     checks_spreading: false,
+                    has_service: true,
+                    has_local_ports: false,
                     is_routed: false,
                     track: Vec::new(),
                 }],

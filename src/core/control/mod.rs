@@ -196,6 +196,11 @@ impl Core {
                 self.with_vip(vip, now, |vip, _| vip.record_count(connections));
             }
             Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
+            Input::RingRefused(is_refused) => {
+                for vip in &mut self.vips {
+                    vip.membership.is_refused = is_refused;
+                }
+            }
             Input::Reached { vip, is_reached } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| {
@@ -617,6 +622,12 @@ impl Core {
     /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
     pub fn is_ready(&self) -> bool {
         self.node.is_ready()
+    }
+
+    /// Whether a VIP has just begun to drain, and its connections are not counted yet. A status
+    /// should wait for that number. This is true for some milliseconds, and 300 ms at most.
+    pub fn awaits_first_count(&self, now: Time) -> bool {
+        self.vips.iter().any(|vip| vip.awaits_first_count(now))
     }
 
     /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Core;
 use crate::event::Input;
-use crate::guard::{Inherited, InheritedHold, Report, VipOrder, VipReport};
+use crate::guard::{Inherited, InheritedHold, Part, Report, VipOrder, VipReport};
 use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::model::{Cause, Time, VipId};
 use crate::vip::VipInstance;
@@ -149,6 +149,7 @@ impl Supervisor {
                 .collect(),
             Report::Started => self.handle_start(core),
             Report::FenceInstalled => vec![Input::FenceInstalled],
+            Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
             _ => Vec::new(),
         }
     }

@@ -70,6 +70,8 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,
             checks_spreading: false,
+            has_service: true,
+            has_local_ports: false,
             is_routed: false,
             track,
         }],

@@ -106,7 +106,7 @@ pub enum Action {
     /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and
     /// [`GuardedVip::is_moving`].
     UpdateMoveRules,
-    /// Resets all TCP connections of VIPs.
+    /// Resets the TCP connections of all programs at the addresses of VIPs.
     ResetConnections(Vec<usize>),
 
     /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
@@ -167,6 +167,11 @@ enum Step {
     /// With each VIP: whether its open connections continue.
     Release(BTreeMap<usize, bool>),
     AddToLoopback(Vec<usize>),
+    /// Puts released VIPs on the loopback interface, without a ring.
+    Hide(Vec<usize>),
+    /// Resets the connections of all VIPs on the loopback interface.
+    Reset,
+    Unhide(Vec<usize>),
     EndDraining(Vec<usize>),
     RemovedFromLoopback,
     EndOverdueHolds,
@@ -264,16 +269,18 @@ impl Guard {
                 self.vips
                     .iter_mut()
                     .for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
-                let held = Step::Remove(self.all(|vip| vip.hold.is_some()), Reason::DaemonEnded);
+                let held = self.all(|vip| vip.hold.is_some());
+                let moved = self.all(|vip| vip.hold.is_some() && !vip.config.is_owner);
                 let draining = self.all(|vip| vip.is_draining);
-                let reset = (!draining.is_empty())
-                    .then(|| Step::Act(Action::ResetConnections(draining.clone())));
-                self.steps.extend(
-                    [held]
-                        .into_iter()
-                        .chain(reset)
-                        .chain([Step::EndDraining(draining), Step::Exit]),
-                );
+                // The resignations come first. Then the addresses return hidden, for the resets.
+                self.steps.extend([
+                    Step::Remove(held, Reason::DaemonEnded),
+                    Step::Hide(moved.clone()),
+                    Step::Reset,
+                    Step::EndDraining(draining),
+                    Step::Unhide(moved),
+                    Step::Exit,
+                ]);
             }
             // A hold that has ended is neither renewed nor announced.
             Event::Deadline => {
@@ -300,6 +307,8 @@ impl Guard {
                 for vip in &draining {
                     self.report(*vip, VipReport::NotDraining);
                 }
+                // A reset can leave only while the kernel has the addresses.
+                self.act_for(draining.clone(), Action::ResetConnections);
                 self.then([Step::EndDraining(draining)]);
             }
             Event::FenceChecked(vip, is_open) => {
@@ -519,6 +528,20 @@ impl Guard {
             Step::AddToLoopback(mut vips) => {
                 vips.retain(|vip| self.vips[*vip].is_draining);
                 self.act_for(vips, Action::AddAddresses);
+            }
+            Step::Hide(vips) => {
+                for vip in &vips {
+                    self.vips[*vip].is_draining = true;
+                }
+                self.then([
+                    Step::Act(Action::UpdateMoveRules),
+                    Step::AddToLoopback(vips),
+                ]);
+            }
+            Step::Reset => self.act_for(self.all(|vip| vip.is_draining), Action::ResetConnections),
+            Step::Unhide(vips) => {
+                let hidden = self.stop_draining(&vips);
+                self.remove_from_loopback(hidden);
             }
             Step::EndDraining(vips) => {
                 let drained = self.stop_draining(&vips);
@@ -900,6 +923,8 @@ mod tests {
             is_owner: false,
             interface: String::new(),
             is_routed: false,
+            is_all_active: false,
+            local_ports: [].into(),
             inherited: Inherited::default(),
         }
     }

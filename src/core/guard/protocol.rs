@@ -1,5 +1,6 @@
 //! What daemon and guard send each other about VIPs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,10 @@ pub struct GuardVip {
     /// A routing daemon announces the addresses of that interface, which is the tunnel between the
     /// nodes.
     pub is_routed: bool,
+    /// All candidates serve clients: `active = "all"`.
+    pub is_all_active: bool,
+    /// The TCP ports of local programs that may serve on several nodes at once.
+    pub local_ports: BTreeSet<u16>,
     /// What this guard continues after a lost one. It removes all other addresses at its start.
     pub inherited: Inherited,
 }
@@ -79,18 +84,35 @@ pub enum VipOrder {
     Probe(ProbeTarget, Time),
 }
 
-/// Which of a VIP's TCP connections on this node get a reset. Each variant includes those before
-/// it. The daemon ends the proxy's connections itself.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Reset {
-    /// No connection.
-    #[default]
-    Nothing,
+/// Which of a VIP's TCP connections on this node get a reset; by default none. The daemon ends the
+/// proxy's connections itself.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reset {
     /// Those of clients on this node whose server is on another node. They would hang: the kernel
     /// drops packets from the network whose source is one of its own addresses.
-    Stranded,
-    /// Those of local programs.
-    All,
+    pub stranded: bool,
+    /// Those of local programs at [`GuardVip::local_ports`], and those that the proxy has closed or
+    /// not accepted yet.
+    pub local_ports: bool,
+    /// Those of all other local programs.
+    pub other_ports: bool,
+}
+
+impl Reset {
+    /// The connections of all local programs.
+    pub const PROGRAMS: Self = Self {
+        stranded: false,
+        local_ports: true,
+        other_ports: true,
+    };
+}
+
+impl std::ops::BitOrAssign for Reset {
+    fn bitor_assign(&mut self, other: Self) {
+        self.stranded |= other.stranded;
+        self.local_ports |= other.local_ports;
+        self.other_ports |= other.other_ports;
+    }
 }
 
 /// The recipients of a probe.
@@ -170,7 +192,9 @@ pub enum Part {
     Routes,
     /// The rules for `service.share_port`.
     SharedPorts,
-    /// The rules for `vip.active = "all"`.
+    /// The rules that pass the packets of unknown connections to the next node.
+    Ring,
+    /// The rules for `vip.active = "all"`, and for the check of the packets that nodes pass on.
     Spreading,
     /// The tunnel for `vip.announce = "route"`.
     Tunnel,
@@ -234,10 +258,10 @@ pub enum VipReport {
     /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has
     /// one. `None` if it has none.
     Gateway(Option<bool>),
-    /// Whether the packets that the holder spreads arrive on this node: as soon as it is known, and
-    /// after each change.
+    /// Whether the packets that [`Shares::peer`](super::Shares::peer) passes on arrive on this
+    /// node: as soon as it is known, and after each change.
     Reached(bool),
-    /// How many connections local programs have at the VIP's addresses.
+    /// How many connections of local programs remain at the VIP's addresses after the resets.
     Connections(u64),
     /// The guard has announced the VIP.
     Announced {

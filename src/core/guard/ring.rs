@@ -17,7 +17,7 @@ pub struct Ring {
     /// The steps of a full circle, which is the number of nodes: 2 to
     /// [`MAX_STEPS`](Self::MAX_STEPS).
     pub steps: u8,
-    /// A packet that has made a full circle is dropped, because it may have missed its node.
+    /// A packet of an unknown connection causes no reset, because it may have missed its node.
     pub is_in_doubt: bool,
 }
 
@@ -26,15 +26,17 @@ impl Ring {
     pub const MAX_STEPS: u8 = 64;
 }
 
-/// How the new connections of a VIP with `active = "all"` are spread.
+/// Which nodes pass the packets of a VIP to each other, apart from the ring.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
-    /// The nodes that get equal shares, sorted. Empty if a router spreads.
+    /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
+    /// if a router spreads.
     pub nodes: Vec<Mac>,
     /// See [`Ring::steps`].
     pub steps: u8,
-    /// The other node that holds the VIP, if this one has to check whether its packets arrive.
-    pub holder: Option<Mac>,
+    /// The node that passes packets on to this one, or would do so after a move. The guard checks
+    /// whether they arrive.
+    pub peer: Option<Mac>,
 }
 
 impl Shares {

@@ -392,6 +392,8 @@ mod tests {
     fn vip() -> GuardedVip {
         let (addresses, subnets, is_owner, interface, is_routed, inherited) = Default::default();
         let config = GuardVip {
+            is_all_active: false,
+            local_ports: [].into(),
             id: crate::VipId(1),
             addresses,
             subnets,

@@ -173,7 +173,10 @@ pub struct VipAdvertisement {
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,
 
-    /// Why the node isn't eligible, if so. This and the next field are only shown to operators.
+    /// The open connections on a node from which the VIP has moved, once they are counted. This and
+    /// the following fields are only shown to operators.
+    pub draining_connections: Option<u32>,
+    /// Why the node isn't eligible, if so.
     pub obstacle: Option<Cause>,
     /// Why this holder keeps the VIP from the best node that asks for it.
     pub objection: Option<Objection>,

@@ -166,7 +166,11 @@ pub struct VipSettings {
     pub leader: Option<VipId>,
     /// Whether commands run after the VIP's transitions.
     pub has_notify: bool,
-    /// How long the connections of local programs continue on a node from which the VIP has moved.
+    /// A service listens on one of the addresses.
+    pub has_service: bool,
+    /// Some local programs may serve on several nodes at once: `local_ports`.
+    pub has_local_ports: bool,
+    /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
     /// All candidates serve clients: `active = "all"`.
     pub is_all_active: bool,
@@ -174,6 +178,13 @@ pub struct VipSettings {
     pub checks_spreading: bool,
     /// A routing daemon announces the VIP: `announce = "route"`.
     pub is_routed: bool,
+}
+
+impl VipSettings {
+    /// Whether any connections should continue on the old holder after a planned move.
+    pub(crate) fn drains(&self) -> bool {
+        self.has_service || self.has_local_ports && !self.drain_timeout.is_zero()
+    }
 }
 
 /// When a living holder hands a VIP to another node.

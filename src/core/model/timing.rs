@@ -96,6 +96,12 @@ impl Timing {
         })
     }
 
+    /// How long a holder whose network has paused may need after its return to hold the VIP again.
+    /// A node that has just started keeps a VIP for `hang_timeout`.
+    pub(crate) const fn failback(self) -> Duration {
+        self.hang_timeout.saturating_add(Duration::from_secs(1))
+    }
+
     /// How long a beacon of the holder keeps the fence open.
     pub const fn fence(self) -> Duration {
         self.hold()

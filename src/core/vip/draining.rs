@@ -1,10 +1,15 @@
 //! A VIP that has left this node, while clients are still connected through it.
 //!
-//! These connections continue until they end, or until their `drain_timeout` is over: that of their
-//! service, or for *local programs*, such as a web server on the node, that of the VIP. The guard
-//! keeps the addresses for them, and the ring passes their packets on. With `active = "all"` a
-//! candidate keeps the addresses, and the time of its services begins when it isn't eligible any
-//! more.
+//! | connections | get a reset |
+//! |---|---|
+//! | of a service | after its `drain_timeout` |
+//! | of a *local program* at `local_ports`, such as a web server on the node | after the VIP's `drain_timeout` |
+//! | of any other local program | at once, because such a program may serve on one node only |
+//!
+//! The guard keeps the addresses meanwhile, and the ring passes the packets on. Where the ring
+//! doesn't work, all connections get a reset at once. No connection gets one while the node's
+//! network may only pause. With `active = "all"` a candidate keeps the addresses, and the time of
+//! its services begins when it isn't eligible any more.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,40 +30,62 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// The same right after a cut. Until the new holder has announced the VIP, the clients connect to
 /// this node again.
 const CUT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a VIP without a successor keeps its addresses after a failed check, at least, so that
-/// the resets can leave.
+/// How long a VIP keeps its addresses at least, so that the resets can leave.
 const RESET_TIME: Duration = Duration::from_millis(300);
 
 /// The draining of one VIP.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Draining {
     pub(super) since: Time,
-    /// After a release that was not planned: when the draining ends, unless this node has joined
-    /// the ring of a new holder.
-    pub(super) ends_at: Option<Time>,
+    /// When the draining ends, unless it continues in the ring of a new holder.
+    ends_at: Option<Time>,
+    /// The network of this node has paused. Until then it may get the VIP back without a move.
+    paused_until: Time,
     /// The services whose `drain_timeout` is over, or whose one writer is another backend on the
     /// holder.
     expired: BTreeSet<ServiceId>,
     /// When the connections of all services were cut.
     services_cut_at: Option<Time>,
-    /// When those of the local programs were cut.
-    programs_cut_at: Option<Time>,
+    /// When those at `local_ports` were cut.
+    local_ports_cut_at: Option<Time>,
+    /// When those of the other local programs were cut.
+    pub(super) other_ports_cut_at: Option<Time>,
     /// When the latest count was requested.
     counted_at: Time,
     /// That count has found no connection.
     is_empty: bool,
-    /// A count has finished since the local programs were cut, and with it their resets.
-    has_reset_programs: bool,
+    /// A count has finished since the latest cut, and with it the resets.
+    has_reset: bool,
     /// According to the latest count that has a result.
-    pub(super) connections: u64,
+    connections: Option<u64>,
+}
+
+/// What a draining depends on, apart from the node's state.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) vip: &'a VipSettings,
+    /// Why this node isn't eligible.
+    pub(super) obstacle: Option<Cause>,
+    /// The other node that holds the VIP.
+    pub(super) holder: Option<MemberId>,
+    pub(super) ring_works: bool,
 }
 
 impl Draining {
     pub(super) fn new(since: Time) -> Self {
         Self {
             since,
-            counted_at: since,
             ..Self::default()
+        }
+    }
+
+    /// A draining that only resets all connections.
+    pub(super) fn for_resets(now: Time) -> Self {
+        Self {
+            services_cut_at: Some(now),
+            local_ports_cut_at: Some(now),
+            other_ports_cut_at: Some(now),
+            ..Self::new(now)
         }
     }
 
@@ -72,8 +99,10 @@ impl Draining {
         let time = match obstacle? {
             // The network may only pause.
             cause if cause.is_network_fault() => context.node.timing.hang_timeout,
-            _ if has_failed_check(vip, None, context) => RESET_TIME,
-            _ => return None,
+            _ if !has_failed_check(vip, context) => return None,
+            // The check may recover, or another node may become able to take the VIP.
+            _ if vip.has_local_ports => vip.drain_timeout.max(RESET_TIME),
+            _ => RESET_TIME,
         };
         Some(Self {
             ends_at: Some(context.now + time),
@@ -81,50 +110,81 @@ impl Draining {
         })
     }
 
+    /// Begins anew, because this node still serves the VIP.
+    pub(super) fn restart(&mut self, now: Time) {
+        *self = Self {
+            paused_until: self.paused_until,
+            ..Self::new(now)
+        };
+    }
+
+    pub(super) fn is_paused(&self, now: Time) -> bool {
+        now < self.paused_until
+    }
+
+    /// When the last kind of connections was cut. `None` while some continue.
+    fn all_cut_at(&self) -> Option<Time> {
+        let programs_cut_at = self.local_ports_cut_at?.max(self.other_ports_cut_at?);
+        Some(self.services_cut_at?.max(programs_cut_at))
+    }
+
+    /// Whether some connections may continue, so that other nodes have to pass their packets on.
+    pub(super) fn keeps_connections(&self) -> bool {
+        self.all_cut_at().is_none()
+    }
+
+    /// The number of connections that continue. `None` before the first count, and if all are cut.
+    pub(super) fn connections(&self) -> Option<u64> {
+        self.connections.filter(|_| self.keeps_connections())
+    }
+
+    pub(super) fn awaits_first_count(&self, now: Time) -> bool {
+        self.connections.is_none() && self.keeps_connections() && now.since(self.since) < RESET_TIME
+    }
+
     pub(super) fn record_count(&mut self, connections: u64) {
-        self.connections = connections;
+        self.connections = Some(connections);
         self.is_empty = connections == 0;
-        self.has_reset_programs = self.programs_cut_at.is_some();
+        self.has_reset = true;
     }
 
     /// Cuts the connections whose time is over, and counts the rest. Returns whether the draining
-    /// has ended. `cause` is that of the release.
+    /// has ended.
     pub(super) fn update(
         &mut self,
-        vip: &VipSettings,
-        cause: Option<Cause>,
-        holder: Option<MemberId>,
+        facts: Facts<'_>,
         context: &Context<'_>,
         outputs: &mut Vec<Output>,
     ) -> bool {
+        let Facts {
+            vip,
+            obstacle,
+            holder,
+            ..
+        } = facts;
         let now = context.now;
-        let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
-        if self.programs_cut_at.is_none()
-            && (is_stopping || are_programs_over(vip, self.since, cause, context))
-        {
-            self.programs_cut_at = Some(now);
-            self.counted_at = Time::ZERO;
-            self.is_empty = false;
+        let lacks_network = obstacle.is_some_and(Cause::is_network_fault);
+        if lacks_network && now.since(self.since) < context.node.timing.hang_timeout {
+            self.paused_until = now + context.node.timing.failback();
         }
-        if self.services_cut_at.is_none()
-            && (is_stopping || self.cut_expired(vip, holder, context, outputs))
-        {
-            self.services_cut_at = Some(now);
-            self.counted_at = Time::ZERO;
-            self.is_empty = false;
+        if !lacks_network && holder.is_some() {
+            self.ends_at = None;
         }
+        self.cut(facts, context, outputs);
         if self.has_ended(now) {
             return true;
         }
-        let cut_at = self.services_cut_at.max(self.programs_cut_at);
+        let cut_at = self
+            .services_cut_at
+            .max(self.local_ports_cut_at)
+            .max(self.other_ports_cut_at);
         let is_cutting = cut_at.is_some_and(|at| now.since(at) < ARP_CONVERGENCE);
-        if now.since(self.counted_at)
-            >= if is_cutting {
-                CUT_INTERVAL
-            } else {
-                COUNT_INTERVAL
-            }
-        {
+        let interval = if is_cutting {
+            CUT_INTERVAL
+        } else {
+            COUNT_INTERVAL
+        };
+        if self.counted_at == Time::ZERO || now.since(self.counted_at) >= interval {
             self.counted_at = now;
             self.is_empty = false;
             // Also the connections of services that a reload has removed.
@@ -132,35 +192,65 @@ impl Draining {
                 vip: vip.id,
                 service: None,
             }));
-            let reset = match self.programs_cut_at {
-                Some(_) => Reset::All,
-                // Without connections the draining ends at its first count. Clients of the holder
-                // on this node then continue.
-                None if self.connections > 0 => Reset::Stranded,
-                None => Reset::Nothing,
+            let reset = Reset {
+                // A short draining, as after another node's pause, spares that node's clients here.
+                stranded: self.connections > Some(0) && now.since(self.since) >= ARP_CONVERGENCE,
+                local_ports: self.local_ports_cut_at.is_some(),
+                other_ports: self.other_ports_cut_at.is_some(),
             };
             outputs.push(Output::CountConnections { vip: vip.id, reset });
         }
         false
     }
 
+    /// Records which kinds of connections have to end now.
+    fn cut(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
+        let Facts {
+            vip,
+            holder,
+            ring_works,
+            ..
+        } = facts;
+        let now = context.now;
+        let has_moved = !self.is_paused(now);
+        let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
+        let cuts_all = is_stopping || has_moved && !(ring_works && vip.drains());
+        let is_late =
+            has_moved && (!vip.has_local_ports || now.since(self.since) >= vip.drain_timeout);
+        let cuts_services = cuts_all
+            || self.services_cut_at.is_some()
+            || if vip.has_service {
+                self.cut_expired(vip, holder, context, outputs)
+            } else {
+                is_late
+            };
+        // That reset also takes the sockets that the proxy has closed with unsent data.
+        let cuts_local_ports = cuts_all || is_late && (vip.has_local_ports || cuts_services);
+        for (cut_at, is_due) in [
+            (&mut self.services_cut_at, cuts_services),
+            (&mut self.local_ports_cut_at, cuts_local_ports),
+            (&mut self.other_ports_cut_at, cuts_all || has_moved),
+        ] {
+            if is_due && cut_at.is_none() {
+                *cut_at = Some(now);
+                self.counted_at = Time::ZERO;
+                self.is_empty = false;
+                self.has_reset = false;
+            }
+        }
+    }
+
     fn has_ended(&self, now: Time) -> bool {
-        // Until all clients send to the new holder, new connections can begin.
-        let is_finished = self.is_empty
-            && (self.services_cut_at.is_some() || now.since(self.since) >= ARP_CONVERGENCE);
-        // If a worker hangs, no count arrives.
-        let cut_at = self
-            .services_cut_at
-            .zip(self.programs_cut_at)
-            .map(|(first, second)| first.max(second));
-        // A reset can't leave without the addresses, and a busy guard is late.
-        let awaits_resets = !self.has_reset_programs
-            && self
-                .programs_cut_at
-                .is_some_and(|at| now.since(at) <= COUNT_INTERVAL * 2);
-        is_finished
-            || cut_at.is_some_and(|at| now.since(at) > COUNT_INTERVAL * 2)
-            || self.ends_at.is_some_and(|at| now >= at) && !awaits_resets
+        // A reset can't leave without the addresses. But if a worker hangs, no count arrives.
+        let has_reset = |at| self.has_reset || now.since(at) > COUNT_INTERVAL * 2;
+        if let Some(at) = self.all_cut_at() {
+            return now.since(at) >= RESET_TIME && has_reset(at);
+        }
+        // Until all clients send to the new holder, new connections can begin. A connection behind
+        // a published port isn't counted, and has to outlast a pause, too.
+        let is_finished =
+            self.is_empty && now.since(self.since) >= ARP_CONVERGENCE && !self.is_paused(now);
+        is_finished || self.ends_at.is_some_and(|at| now >= at && has_reset(at))
     }
 
     /// Cuts the connections of single services. Returns whether the time of all services is over.
@@ -172,9 +262,7 @@ impl Draining {
         outputs: &mut Vec<Output>,
     ) -> bool {
         let Context { now, node, .. } = *context;
-        if node.settings.services.is_empty() {
-            return self.programs_cut_at.is_some();
-        }
+
         let services = node.settings.services.iter().zip(&node.services.list);
         let over = services.filter(|(settings, service)| {
             now.since(self.since) >= settings.drain_timeout
@@ -191,30 +279,12 @@ impl Draining {
     }
 }
 
-/// Whether the connections of local programs have to end, after a release at `since` for this
-/// cause.
-pub(super) fn are_programs_over(
-    vip: &VipSettings,
-    since: Time,
-    cause: Option<Cause>,
-    context: &Context<'_>,
-) -> bool {
-    context.now.since(since) >= vip.drain_timeout || has_failed_check(vip, cause, context)
-}
-
-/// Whether this node may be a former primary: a tracked check fails that is required, or whose
-/// weight may have caused the release.
-fn has_failed_check(vip: &VipSettings, cause: Option<Cause>, context: &Context<'_>) -> bool {
-    let counts_weights =
-        cause.is_some_and(|cause| !matches!(cause, Cause::Moved | Cause::Drain | Cause::Shutdown));
+/// Whether a tracked check without a weight fails.
+fn has_failed_check(vip: &VipSettings, context: &Context<'_>) -> bool {
     let fails = |tracked: Tracked, weight: Weight| {
         let result = context.node.services.result(tracked);
-        let contribution = weight.apply(result);
-        let has_failed = match result.number {
-            Some(_) => !matches!(contribution, Contribution::Points(0..)),
-            None => result.verdict.is_up() == Some(weight.reverse),
-        };
-        has_failed && (counts_weights || contribution == Contribution::Ineligible)
+        let is_known = result.number.is_some() || result.verdict.is_up().is_some();
+        is_known && weight.apply(result) == Contribution::Ineligible
     };
     vip.track
         .iter()

@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::addition::Addition;
-use self::draining::{Draining, are_programs_over};
+use self::draining::{Draining, Facts};
 use self::ring::{Membership, Role};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Action, Election, SavedElection, Situation};
@@ -50,7 +50,9 @@ pub struct VipInstance {
     draining: Option<Draining>,
     /// When and why this node has released the VIP, until it holds it again.
     released: Option<(Time, Cause)>,
-    /// The [stranded](Reset::Stranded) clients were reset since the kernel has got the addresses.
+    /// Local programs may have connections from a hold of this node that have got no reset.
+    owes_resets: bool,
+    /// The [stranded](Reset::stranded) clients were reset since the kernel has got the addresses.
     has_reset_stranded: bool,
     /// Since when this node has tried to acquire the VIP.
     attempting_since: Option<Time>,
@@ -99,6 +101,7 @@ impl VipInstance {
             membership: Membership::default(),
             draining: None,
             released: None,
+            owes_resets: false,
             has_reset_stranded: false,
             attempting_since: None,
             objection: None,
@@ -348,55 +351,68 @@ impl VipInstance {
             }
             return;
         }
-        if self.settings().is_all_active
-            && self
-                .membership
-                .take_request(self.role(context), context.now)
-        {
+        if self.keeps_addresses() && self.membership.take_request(self.role(context), now) {
             self.release(true, context);
         }
-        let holder = self.holder(context);
-        let keeps_addresses = self.keeps_addresses();
+        self.owes_resets |= self.is_holding();
         // The end of the draining would cancel the order for the hold.
-        let Some(draining) = self
-            .draining
-            .as_mut()
-            .filter(|_| !self.election.is_acquiring())
-        else {
+        if self.election.is_acquiring() {
+            return;
+        }
+        let holder = self.holder(context).filter(|id| *id != context.me);
+        if self.owes_resets && holder.is_some() && !self.is_draining() {
+            // The VIP has moved after a hang or a long pause. Waiting clients don't know that yet.
+            self.draining = Some(Draining::for_resets(now));
+            self.order(VipOrder::Release { drain: true });
+        }
+        let keeps_addresses = self.keeps_addresses();
+        let Some(draining) = &mut self.draining else {
             return;
         };
-        let Candidate {
-            settings: vip,
-            obstacle,
-            ..
-        } = &self.candidate;
-        if holder.is_some_and(|holder| holder != context.me)
-            && !obstacle.is_some_and(Cause::is_network_fault)
-        {
-            draining.ends_at = None;
-        }
-        if keeps_addresses {
-            *draining = Draining::new(context.now);
-            // Only the holder gets the clients of local programs, unless a router spreads them.
-            let is_over = |(at, cause): &mut _| {
-                !vip.is_routed && are_programs_over(vip, *at, Some(*cause), context)
-            };
-            if self.released.take_if(is_over).is_some() {
-                self.outputs.push(Output::CountConnections {
-                    vip: vip.id,
-                    reset: Reset::All,
-                });
-            }
-        } else if draining.update(
-            vip,
-            self.released.map(|(_, cause)| cause),
+        let facts = Facts {
+            vip: &self.candidate.settings,
+            obstacle: self.candidate.obstacle,
             holder,
-            context,
-            &mut self.outputs,
-        ) {
+            ring_works: self.membership.works(),
+        };
+        if keeps_addresses {
+            draining.restart(now);
+            if holder.is_some() && !draining.is_paused(now) {
+                self.reset_as_former_holder(now);
+            }
+            return;
+        }
+        let has_ended = draining.update(facts, context, &mut self.outputs);
+        self.owes_resets &= draining.other_ports_cut_at.is_none();
+        if has_ended {
             self.draining = None;
             self.order(VipOrder::Release { drain: false });
         }
+    }
+
+    /// With `active = "all"`: ends the connections that only the holder may have. A router spreads
+    /// the clients of all ports, so then no node is special.
+    fn reset_as_former_holder(&mut self, now: Time) {
+        let vip = &self.candidate.settings;
+        let is_cut_off = !self.membership.works();
+        let is_over =
+            |(at, _): &mut (Time, Cause)| is_cut_off || now.since(*at) >= vip.drain_timeout;
+        let reset = Reset {
+            stranded: false,
+            local_ports: self.released.take_if(is_over).is_some(),
+            other_ports: std::mem::take(&mut self.owes_resets),
+        };
+        if vip.is_routed || reset == Reset::default() {
+            return;
+        }
+        if is_cut_off {
+            self.outputs.push(Output::CutConnections {
+                vip: vip.id,
+                service: None,
+            });
+        }
+        self.outputs
+            .push(Output::CountConnections { vip: vip.id, reset });
     }
 
     /// Resets the stranded clients when the addresses are here to stay. If a silent holder returns
@@ -407,7 +423,10 @@ impl VipInstance {
         if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
             self.outputs.push(Output::CountConnections {
                 vip: self.id(),
-                reset: Reset::Stranded,
+                reset: Reset {
+                    stranded: true,
+                    ..Reset::default()
+                },
             });
         }
     }
@@ -504,6 +523,7 @@ impl VipInstance {
 
     /// The kernel doesn't allow the VIP to drain.
     pub(crate) fn end_draining(&mut self) {
+        self.owes_resets = false;
         self.draining = None;
     }
 }
@@ -586,7 +606,9 @@ impl VipInstance {
     /// Whether this node keeps the addresses although it doesn't hold the VIP, because all
     /// candidates serve it.
     pub fn keeps_addresses(&self) -> bool {
-        self.settings().is_all_active && self.candidate.obstacle.is_none()
+        self.settings().is_all_active
+            && self.candidate.obstacle.is_none()
+            && !self.membership.is_refused
     }
 
     /// Whether the kernel has the addresses for open connections, without a hold.
@@ -594,13 +616,20 @@ impl VipInstance {
         self.draining.is_some()
     }
 
+    /// The draining after a move. With `active = "all"` a candidate has none.
+    fn draining_after_move(&self) -> Option<&Draining> {
+        self.draining.as_ref().filter(|_| !self.keeps_addresses())
+    }
+
     /// The open connections through this node, by the latest count, while the VIP drains here after
     /// a move.
     pub fn draining_connections(&self) -> Option<u64> {
-        self.draining
-            .as_ref()
-            .filter(|_| !self.keeps_addresses())
-            .map(|draining| draining.connections)
+        self.draining_after_move()?.connections()
+    }
+
+    pub(crate) fn awaits_first_count(&self, now: Time) -> bool {
+        self.draining_after_move()
+            .is_some_and(|draining| draining.awaits_first_count(now))
     }
 
     /// This node's place in the ring.
@@ -608,11 +637,9 @@ impl VipInstance {
         self.membership.ring
     }
 
-    /// How the guard spreads new connections. `None` unless all candidates serve the VIP.
-    pub fn shares(&self) -> Option<&Shares> {
-        self.settings()
-            .is_all_active
-            .then_some(&self.membership.shares)
+    /// How the guard spreads new connections, and which node it checks.
+    pub fn shares(&self) -> &Shares {
+        &self.membership.shares
     }
 
     /// The nodes that get new connections, this one included. Empty unless all candidates serve the
@@ -621,10 +648,20 @@ impl VipInstance {
         &self.membership.serving
     }
 
+    /// Whether the packets that another node passes on don't arrive here.
+    fn misses_packets(&self) -> bool {
+        self.shares().peer.is_some() && self.membership.is_reached == Some(false)
+    }
+
     /// Whether this node gets no share, because the packets that the holder spreads don't arrive.
     pub fn misses_spread_packets(&self) -> bool {
-        let is_checked = self.shares().is_some_and(|shares| shares.holder.is_some());
-        is_checked && self.membership.is_reached == Some(false)
+        self.settings().is_all_active && self.misses_packets()
+    }
+
+    /// Whether a planned move from this node resets connections that should continue.
+    pub fn cannot_drain(&self) -> bool {
+        let vip = self.settings();
+        vip.drains() && (self.membership.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
     /// What another candidate does and this node can't. Such a node ranks last, and gets no share.
@@ -649,7 +686,10 @@ impl VipInstance {
     }
 
     fn is_in_ring(&self) -> bool {
-        self.is_draining() || self.settings().is_all_active && self.holds_or_acquires()
+        self.draining
+            .as_ref()
+            .is_some_and(Draining::keeps_connections)
+            || self.settings().is_all_active && self.holds_or_acquires()
     }
 
     /// The delays of repeated failbacks.
@@ -707,6 +747,9 @@ impl VipInstance {
             neighbour: own.reach.neighbour,
             path: own.path.verdict_on(reported_holder),
             in_ring: self.is_in_ring(),
+            draining_connections: self
+                .draining_connections()
+                .map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
             serves: self.membership.serves,
             address_answered: self.election.is_address_answered(),
             obstacle: own.obstacle,
@@ -733,7 +776,11 @@ impl VipInstance {
                 candidate.restraint,
                 self.objection.map(|objection| objection.reason),
             ),
-            (self.is_in_ring(), self.membership.serves),
+            (
+                self.is_in_ring(),
+                self.membership.serves,
+                self.draining_connections().is_some(),
+            ),
             (
                 candidate.reach.neighbour.is_some(),
                 candidate.path.failure,
@@ -749,7 +796,7 @@ impl VipInstance {
             && self.candidate.is_stable(self.state())
             && self.objection.is_none()
             && (self.addition.is_none() || !self.is_holding())
-            && self.draining_connections().is_none()
+            && self.draining_after_move().is_none()
             && !self.ring().is_in_doubt;
         if !is_stable {
             context.now

@@ -18,15 +18,20 @@
 //!
 //! A holder that was replaced because it fell silent stays in the ring for its `hang_timeout`. If
 //! only its network has paused, its connections continue.
+//!
+//! A hypervisor can drop the packets that nodes pass on, because their source is the client's
+//! address. So a node checks that before it needs the ring: see [`Membership::works`].
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::election::Rank;
 use crate::event::Output;
 use crate::guard::{Ring, Shares, VipOrder};
+use crate::members::Advertising;
 use crate::model::timing::HOLD_RENEWAL;
-use crate::model::{Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
+use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
 use crate::node::Context;
 
 /// After this many of its intervals of silence, the others doubt that a member is alive.
@@ -51,7 +56,10 @@ pub(crate) struct Membership {
     joined_at: Option<Time>,
     /// This node gets new connections. Only with `active = "all"`.
     pub(super) serves: bool,
-    /// Whether the packets that the holder spreads arrive here. `None` before the first result.
+    /// The kernel refuses the rules that pass packets on.
+    pub(crate) is_refused: bool,
+    /// Whether the packets that [`Shares::peer`] passes on arrive here. `None` before the first
+    /// result.
     pub(crate) is_reached: Option<bool>,
     /// Until when the guard announces the route.
     pub(crate) routed_until: Option<Time>,
@@ -94,6 +102,11 @@ pub(super) struct Role {
 }
 
 impl Membership {
+    /// Whether connections can continue on this node while another one holds the VIP. If the check
+    /// has no result yet, a later failure ends the draining.
+    pub(super) fn works(&self) -> bool {
+        !self.is_refused && self.is_reached != Some(false)
+    }
     /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses
     /// now.
     pub(super) fn take_request(&mut self, role: Role, now: Time) -> bool {
@@ -164,17 +177,24 @@ impl Membership {
             .iter()
             .map(|other| other.vip.mac)
             .chain(self.serves.then_some(role.mac));
-        let shares = if vip.is_all_active {
-            shares(
-                vip,
-                macs,
-                holder.filter(|_| role.is_draining),
-                ring,
-                context,
-            )
-        } else {
-            Shares::default()
+        let mut shares = Shares {
+            peer: peer(vip, role, holder, context),
+            ..Shares::default()
         };
+        if vip.is_all_active {
+            // With a route, the router spreads.
+            shares.nodes.extend(macs.filter(|_| !vip.is_routed));
+            shares.nodes.sort_unstable();
+            shares.steps = ring.steps;
+        }
+        // A new daemon continues with the result of the old one.
+        if self
+            .shares
+            .peer
+            .is_some_and(|peer| Some(peer) != shares.peer)
+        {
+            self.is_reached = None;
+        }
         if self.shares != shares {
             self.shares = shares;
             outputs.push(Output::SharesChanged { vip: vip.id });
@@ -222,6 +242,11 @@ impl Membership {
             let mut seen_at = member.last_seen_at();
             if now >= seen_at + doubt_after {
                 seen_at = seen_at.max(last_seen_by_others(id, context));
+            }
+            if is_replaced && now >= seen_at + doubt_after {
+                // After its return the old holder may need a moment to get the VIP back. The ring
+                // doesn't find those of its connections that have no socket, such as Docker's.
+                self.doubts_until = self.doubts_until.max(now + context.node.timing.failback());
             }
             let times = [seen_at + doubt_after, seen_at + skip_after, given_up_at];
             self.wake_at(times.into_iter().filter(|at| now < *at).min());
@@ -339,27 +364,30 @@ struct Other<'a> {
     is_skipped: bool,
 }
 
-/// `serving` are the MAC addresses of the nodes with a share. `holder` is the node that spreads
-/// packets to this one.
-fn shares(
+/// See [`Shares::peer`]: the holder, or on the holder its likely successor. A silent node would
+/// fail the check although it may only pause.
+fn peer(
     vip: &VipSettings,
-    serving: impl Iterator<Item = Mac>,
+    role: Role,
     holder: Option<MemberId>,
-    ring: Ring,
     context: &Context<'_>,
-) -> Shares {
-    // With a route, the router spreads.
-    let mut nodes: Vec<Mac> = serving.filter(|_| !vip.is_routed).collect();
-    nodes.sort_unstable();
-    let holder = holder.filter(|_| vip.checks_spreading);
-    let holder = holder
-        .and_then(|id| context.members.advertised(id, vip.id))
-        .map(|holder| holder.mac);
-    Shares {
-        nodes,
-        steps: ring.steps,
-        holder,
-    }
+) -> Option<Mac> {
+    // A backup sends nothing from the VIP's address, because some switches learn from such packets.
+    let is_checked = if vip.is_all_active {
+        vip.checks_spreading && role.is_draining && !role.holds
+    } else {
+        vip.drains() && (role.holds || role.is_draining)
+    };
+    let is_peer = |(id, member, other): &Advertising<'_>| {
+        // A drained node counts, so that the result doesn't vanish with a move.
+        let is_working = matches!(other.obstacle, None | Some(Cause::Drain));
+        member.is_alive(context.now) && is_working && (role.holds || Some(*id) == holder)
+    };
+    let others = is_checked.then(|| context.members.advertising(vip.id))?;
+    let best = others
+        .filter(is_peer)
+        .max_by_key(|other @ (.., vip)| (vip.obstacle.is_none(), Rank::of(other)));
+    best.map(|(.., vip)| vip.mac)
 }
 
 /// When any member last received an advertisement of `id`. A few lost datagrams on one way then

@@ -58,6 +58,8 @@ impl Node {
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,
             checks_spreading: false,
+            has_service: true,
+            has_local_ports: false,
             is_routed: false,
             track: Vec::new(),
         };

@@ -1169,6 +1169,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.timeout.check",
     "user",
     "vip.drain_timeout",
+    "vip.local_ports",
     "vip.notify_timeout",
     "vip.active",
     "vip.announce",

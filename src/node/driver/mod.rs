@@ -702,7 +702,7 @@ impl Driver {
             self.network
                 .publish(&self.core, &self.node, &self.guard.keyring, now);
             self.report_changes();
-            if self.report.status.is_due(now) {
+            if self.report.status.is_due(now) && !self.core.awaits_first_count(now) {
                 self.publish_snapshot();
             }
         }

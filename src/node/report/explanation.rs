@@ -73,6 +73,8 @@ impl Explainer<'_> {
                 node: view.name.to_owned(),
                 effective_priority: view.priority(),
                 eligible: view.is_eligible(),
+                in_ring: view.advertised.in_ring && view.state <= MemberState::Suspect,
+                draining_connections: view.advertised.draining_connections,
                 explanation: Some(self.explain(vip, view, place, holder, best)),
             })
             .collect();

@@ -582,7 +582,7 @@ mod tests {
             node: "ha1".into(),
             effective_priority: 103,
             eligible: true,
-            explanation: None,
+            ..Candidate::default()
         };
         Status {
             node: "ha1".into(),
@@ -697,7 +697,7 @@ mod tests {
             node: "ha2".into(),
             effective_priority: 104,
             eligible: true,
-            explanation: None,
+            ..Candidate::default()
         });
         vip.damped = [("ha2".to_owned(), 30)].into();
         assert_eq!(

@@ -35,8 +35,8 @@ const FEATURES: &[KernelFeature] = &[
     KernelFeature {
         name: "the nftables expressions that pass packets to another node",
         probe: probes::has_ring_expressions,
-        cost: "a planned move ends the connections through the proxy, and `active = \"all\"` doesn't work",
-        needs: "the modules nft_socket, nft_tproxy, nft_dup_ipv4 and nft_fib_ipv4; in a user namespace, \
+        cost: "a planned move resets the connections through the proxy and at `local_ports`, and `active = \"all\"` doesn't work",
+        needs: "the modules nft_socket, nft_tproxy, nft_dup_ipv4, nft_fib_ipv4 and nft_reject_ipv4; in a user namespace, \
                 some kernels forbid these rules",
     },
 ];

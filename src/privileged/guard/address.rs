@@ -27,7 +27,8 @@ use rtnetlink::packet_core::{
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
@@ -130,6 +131,7 @@ pub(super) enum Change {
 
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Link {
     pub(super) index: u32,
     pub(super) name: String,
@@ -141,6 +143,7 @@ pub(super) struct Link {
     /// The fence has to cover this interface. False for the loopback interface and for ports of a
     /// bridge or a bond: the fence covers the bridge or bond itself.
     pub(super) needs_fence: bool,
+    pub(super) is_bridge: bool,
 }
 
 impl Kernel {
@@ -390,6 +393,7 @@ fn link(message: &LinkMessage) -> Link {
         mac: Mac::default(),
         up: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         has_ipv6: false,
+        is_bridge: false,
         needs_fence: !flags.contains(LinkFlags::Loopback) && !is_port(message),
     };
     for attribute in &message.attributes {
@@ -399,6 +403,9 @@ fn link(message: &LinkMessage) -> Link {
                 if let Ok(mac) = <[u8; 6]>::try_from(bytes.as_slice()) {
                     link.mac = Mac(mac);
                 }
+            }
+            LinkAttribute::LinkInfo(infos) => {
+                link.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
             }
             LinkAttribute::AfSpecUnspec(families) => link.has_ipv6 = has_ipv6(families),
             _ => {}

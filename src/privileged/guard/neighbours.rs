@@ -139,12 +139,12 @@ impl Neighbours {
         }
     }
 
-    /// Sends the datagram of the [`spread_check`] to the holder of a VIP.
-    pub(super) fn send_spread_check(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
+    /// Sends the datagram of the [`spread_check`] to another node.
+    pub(super) fn send_spread_check(&self, vip: IpAddr, peer: Mac) -> io::Result<()> {
         let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
         self.arp
             .get_ref()
-            .send(ethertype, &spread_check::packet(vip), holder)
+            .send(ethertype, &spread_check::packet(vip), peer)
     }
 
     /// Reads which machines have or probe which addresses, and whether more packets may wait.

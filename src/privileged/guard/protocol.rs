@@ -87,8 +87,8 @@ pub enum Order {
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
     /// services.
     SetForwarding(bool),
-    /// How the new connections of a VIP are spread. `None` if only its holder serves it.
-    SetShares(VipId, Option<Shares>),
+    /// How the new connections of a VIP are spread, and which node the guard checks.
+    SetShares(VipId, Shares),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
     /// Answer `Connections`, and reset some connections.
@@ -129,6 +129,8 @@ mod tests {
             is_owner: false,
             interface: "x".repeat(15),
             is_routed: false,
+            is_all_active: false,
+            local_ports: [].into(),
             inherited: Inherited {
                 hold: Some(InheritedHold {
                     until: Time::from_nanos(u64::MAX),

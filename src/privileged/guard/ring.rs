@@ -57,10 +57,21 @@
 //! with the addresses and ports of a running check, as a stateful firewall would. Those are in the
 //! set `checks`, which only packets of this host can fill.
 //!
+//! With `br_netfilter`, frames that only cross a bridge of the node pass these chains, and look
+//! like its own. Only their destination MAC address shows the difference. They pass the host's
+//! conntrack and NAT, too: see [`add_bridge_chains`].
+//!
+//! While the ring is in doubt, the node sends no reset in reply to an unknown segment. Such a reset
+//! has no ACK flag (RFC 9293 section 3.10.7.1), unlike a refusal or an abort. The rule for that
+//! comes after SNAT, so it also covers a container behind a published port.
+//!
+//! Some kernels refuse the rules that pass packets on, for example in a user namespace. Then the
+//! tables are *reduced*: they only hide the addresses, and hold those resets back.
+//!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has
 //! the same rules. If the guard dies, their elements expire after some seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -72,12 +83,12 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING,
-    TYPE_INTERFACE_NAME, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys,
-    pair,
+    Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
+    PREROUTING, TYPE_INTERFACE_NAME, TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element,
+    encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Reply, Version, octets, request};
+use crate::netlink::{Attributes, Reply, Version, octets, request};
 use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
@@ -89,6 +100,8 @@ const ARP_OUTPUT: u32 = 1;
 const AFTER_FIREWALL: i32 = 1000;
 /// Before conntrack, which would follow connections that are not this node's.
 const BEFORE_CONNTRACK: i32 = -310;
+/// Right after conntrack.
+const FIRST_AFTER_CONNTRACK: i32 = -195;
 /// After the forwarder's rules have marked unknown packets, and before they choose a backend.
 const AFTER_CONNTRACK: i32 = -140;
 /// After the forwarder's rules have applied DNAT.
@@ -139,15 +152,23 @@ pub(super) struct Moves {
     /// The IPv4 addresses that drain here, each with the sender that ARP requests name instead.
     pub(super) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
     pub(super) addresses: Vec<MovedAddress>,
+    /// The MAC addresses of all interfaces of this machine.
+    pub(super) own_macs: BTreeSet<Mac>,
+    /// The kernel refuses the rules that pass packets on.
+    pub(super) is_reduced: bool,
+    /// The interface of one of the VIPs is a bridge, and the host uses conntrack.
+    pub(super) has_tracked_bridge: bool,
 }
 
 /// An address of a VIP that has a ring, drains here, or has just left this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MovedAddress {
     pub(super) vip: IpAddr,
     pub(super) ring: Ring,
     /// The kernel has it without a hold.
     pub(super) is_hidden: bool,
+    /// Set if only the proxy and the local programs at these ports may accept new connections.
+    pub(super) open_ports: Option<BTreeSet<u16>>,
     /// The number of the VIP's interface on this node.
     pub(super) interface: u32,
     pub(super) interface_name: [u8; 16],
@@ -173,10 +194,12 @@ impl Moves {
                     vip,
                     ring,
                     is_hidden: true,
+                    open_ports: None,
                     interface: LOOPBACK,
                     interface_name: interface_name("lo"),
                 })
                 .into(),
+            ..Self::default()
         }
     }
 
@@ -191,18 +214,6 @@ impl Moves {
             !self.draining.is_empty()
         } else {
             self.addresses_in(family).next().is_some()
-        }
-    }
-
-    /// Whether the moves need the table of this family. A kernel without a family also refuses the
-    /// removal of its table, and the [`example`](Self::example) has to pass on a kernel without
-    /// IPv6.
-    fn needs_table(&self, family: Family) -> bool {
-        if family == Family::Ipv6 {
-            self.addresses_in(family)
-                .any(|moved| !moved.vip.is_unspecified())
-        } else {
-            self.has_table(family)
         }
     }
 
@@ -235,12 +246,16 @@ impl Moves {
             return Batch::removal(family, name);
         }
         if family == Family::Arp {
-            return arp_table(name, &self.draining, lifetime);
+            return arp_table(name, self, lifetime);
         }
         let version = Version::ALL[usize::from(family == Family::Ipv6)];
         let rings = self.rings(family);
-        let has_rules =
-            installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
+        let has_rules = installed.is_some_and(|old| {
+            old.has_table(family)
+                && old.is_reduced == self.is_reduced
+                && old.has_tracked_bridge == self.has_tracked_bridge
+                && old.rings(family) == rings
+        });
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
         let mut batch = if has_rules {
             Batch::new(family, name)
@@ -254,11 +269,27 @@ impl Moves {
             &rings,
             lifetime,
         );
-        if !has_rules {
+        let macs = self.own_macs.iter().map(|mac| element(&mac.0));
+        batch.add_expiring_set("own_macs", (TYPE_MAC, 6), None, macs, lifetime);
+        if has_rules {
+            return batch;
+        }
+        add_silencing(&mut batch, version);
+        if !self.is_reduced {
+            add_closed_ports(&mut batch, version);
             add_copying(&mut batch, version, &rings, lifetime);
             add_path_checks(&mut batch, version);
             add_decisions(&mut batch, version);
             add_base_chains(&mut batch, version, lifetime);
+            let proxied = to(version, "moved")
+                .only_after_syn()
+                .jump("classify")
+                .because("a new connection stays on this node");
+            if self.has_tracked_bridge {
+                add_bridge_chains(&mut batch, version, proxied);
+            } else {
+                batch.add_rule("prerouting", &proxied);
+            }
         }
         batch
     }
@@ -267,6 +298,14 @@ impl Moves {
 /// A table with all kinds of rules, which matches no packet.
 pub(crate) fn example_table(name: &TableName) -> Batch {
     Moves::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
+}
+
+/// Adds a table with all kinds of rules, and removes it in the same transaction.
+fn trial(family: Family) -> Batch {
+    let name = TableName::new("chinthe_trial");
+    let mut batch = Moves::example().table(&name, family, None, CHECK_LIFETIME);
+    batch.add(Operation::RemoveTable, &Attributes::new());
+    batch
 }
 
 /// The rules in the kernel.
@@ -286,10 +325,12 @@ pub(super) struct MoveRules {
     /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a
     /// sent copy.
     misses: [u32; 2],
-    /// The latest result of [`check_copies`](Self::check_copies).
-    are_dropped: bool,
-    /// False if the kernel has no `nf_tables`, or if [`try_out`](Self::try_out) has failed.
-    is_supported: bool,
+    /// For IPv4 and IPv6: dropped copies were reported, and none has left since.
+    reported: [bool; 2],
+    /// The answer to [`start_trial`](Self::start_trial), until it is read.
+    trial: Option<PendingReply>,
+    /// The trial has failed.
+    pub(super) is_reduced: bool,
 }
 
 impl MoveRules {
@@ -308,8 +349,9 @@ impl MoveRules {
             renewals: Vec::new(),
             dumps: Vec::new(),
             misses: [0; 2],
-            are_dropped: false,
-            is_supported: requests.error().is_none(),
+            reported: [false; 2],
+            trial: None,
+            is_reduced: false,
             requests,
         }
     }
@@ -319,26 +361,21 @@ impl MoveRules {
         self.requests.port()
     }
 
-    /// Checks whether the kernel has all that the rules need. Runs at the start, because loading
-    /// modules would delay a takeover. The rules for `moves` are in force meanwhile and afterwards.
-    pub(super) async fn try_out(&mut self, moves: Moves) -> io::Result<()> {
-        let mut example = Moves::example();
-        example.addresses.extend(&moves.addresses);
-        example.draining.extend(&moves.draining);
-        let result = self.replace(example).await;
-        self.is_supported = result.is_ok();
-        result.and(
-            self.replace(if self.is_supported {
-                moves
-            } else {
-                Moves::default()
-            })
-            .await,
-        )
+    /// Asks whether the kernel has all that the rules need, without waiting. Runs at the start,
+    /// because loading modules would delay a takeover.
+    pub(super) fn start_trial(&mut self) {
+        // A kernel without IPv6 can drain the other addresses.
+        self.requests.send(trial(Family::Ipv6).encode());
+        let needed = encode_together(&[Family::Arp, Family::Ipv4].map(trial));
+        self.trial = Some(self.requests.send(needed));
     }
 
-    pub(super) fn is_supported(&self) -> bool {
-        self.is_supported
+    /// The result of the trial, once.
+    pub(super) fn take_trial(&mut self) -> Option<io::Result<()>> {
+        let result = self.trial.as_mut()?.take()?;
+        self.trial = None;
+        self.is_reduced = result.is_err();
+        Some(result.map(drop))
     }
 
     /// Replaces the rules if they have changed. The kernel follows them when this returns.
@@ -359,7 +396,7 @@ impl MoveRules {
                         .after_removal()
                         .encode(),
                 );
-                if moves.needs_table(family) {
+                if moves.has_table(family) {
                     replacement.wait().await?.accepted()?;
                 }
             }
@@ -400,20 +437,27 @@ impl MoveRules {
     }
 
     /// What the renewals since the last call have found. True: the host's firewall drops the copies
-    /// for the next node. False: it did so before, but they leave again, or no VIP has a next node
-    /// any more. `None`: nothing new.
+    /// for the next node. False: it did so before, but they leave again. `None`: nothing new.
     pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
+        let reported = self.reported;
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
             Some(reply.ok()?.iter().any(|part| keys(part).next().is_some()))
         };
         self.dumps.retain_mut(|(family, [copied, sent])| {
-            let misses = &mut self.misses[usize::from(*family == Family::Ipv6)];
+            let at = usize::from(*family == Family::Ipv6);
+            let misses = &mut self.misses[at];
             // The kernel answers in the order of the requests.
             let Some(sent) = sent.take() else { return true };
             match (copied.take().and_then(has_elements), has_elements(sent)) {
-                (_, Some(true)) => *misses = 0,
-                (Some(true), Some(false)) => *misses = misses.saturating_add(1),
+                (_, Some(true)) => {
+                    self.reported[at] = false;
+                    *misses = 0;
+                }
+                (Some(true), Some(false)) => {
+                    *misses = misses.saturating_add(1);
+                    self.reported[at] |= *misses > 1;
+                }
                 _ => {}
             }
             false
@@ -424,11 +468,12 @@ impl MoveRules {
             .into_iter()
             .zip(before)
             .any(|(misses, before)| misses > before.max(1));
-        let were_dropped = std::mem::replace(
-            &mut self.are_dropped,
-            self.misses.iter().any(|misses| *misses > 1),
-        );
-        (has_missed || were_dropped && !self.are_dropped).then_some(self.are_dropped)
+        (has_missed || self.reported != reported).then_some(self.reported.contains(&true))
+    }
+
+    /// Whether the host's firewall drops the copies of a present ring.
+    pub(super) fn are_copies_dropped(&self) -> bool {
+        self.misses.iter().any(|misses| *misses > 1)
     }
 
     /// Lets the next change write all tables, because the kernel may have other ones.
@@ -458,13 +503,12 @@ impl MoveRules {
     /// matters, if there is one.
     fn send(&self, moves: &Moves) -> Option<PendingReply> {
         let installed = self.installed.as_ref();
-        let changed = FAMILIES.into_iter().filter(|family| {
-            moves.has_table(*family) || installed.is_none_or(|old| old.has_table(*family))
-        });
         // The kernel may lack the other families, so each of them gets a request of its own.
-        let (needed, others): (Vec<Family>, Vec<Family>) = changed.partition(|family| {
-            moves.needs_table(*family) || installed.is_some_and(|old| old.needs_table(*family))
-        });
+        let (needed, mut others): (Vec<Family>, Vec<Family>) =
+            FAMILIES.into_iter().partition(|family| {
+                moves.has_table(*family) || installed.is_some_and(|old| old.has_table(*family))
+            });
+        others.retain(|_| installed.is_none());
         let send = |table: &TableName, families: &[Family]| {
             let tables: Vec<Batch> = families
                 .iter()
@@ -490,7 +534,8 @@ impl MoveRules {
 }
 
 /// The table that keeps other machines from learning that this one has a VIP.
-fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Duration) -> Batch {
+fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
+    let draining = &moves.draining;
     let mut batch = Batch::rewrite(
         Family::Arp,
         table,
@@ -512,18 +557,27 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Dur
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
-    batch.add_rule(
-        "output",
-        &sender(Rule::new())
+    let request = if moves.is_reduced {
+        // The kernel repeats its request with another sender when the VIP is gone.
+        sender(Rule::new()).in_set("draining").drop()
+    } else {
+        sender(Rule::new())
             .look_up("senders")
-            .store(Header::Network, ARP_SENDER, 4),
-    );
+            .store(Header::Network, ARP_SENDER, 4)
+    };
+    batch.add_rule("output", &request);
     batch
 }
 
 /// A packet to an address in this set.
 fn to(version: Version, set: &str) -> Rule {
     version.destination(Rule::new()).in_set(set)
+}
+
+/// A frame for another machine, which only crosses a bridge of this one.
+fn crossing() -> Rule {
+    let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
+    ethernet.load(Header::Link, 0, 6, 0).not_in_set("own_macs")
 }
 
 /// Continues `rule` for a packet of another machine.
@@ -669,15 +723,15 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         BEFORE_CONNTRACK,
         "before conntrack: proxied connections",
     );
+    let crossing = crossing()
+        .accept()
+        .because("the frame only crosses a bridge of this node");
     let rules = [
+        crossing.clone(),
         own_check.jump("own_check"),
         from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
         from_network(in_ring.clone().only_syn()).jump("returned_check"),
         from_network(in_ring.clone().only_udp()).jump("returned_check"),
-        to(version, "moved")
-            .only_after_syn()
-            .jump("classify")
-            .because("a new connection stays on this node"),
         from_doubtful_interface(version, too_big.clone())
             .accept()
             .because("only for this node: its firewall may block this interface"),
@@ -695,9 +749,12 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         "connections of forward = kernel",
     );
     let unknown = to(version, "moved").only_if_unknown().jump("unknown");
-    batch.add_rule(
+    batch.add_rules(
         "forwarded",
-        &unknown.because("the table inet chinthe has set the mark"),
+        &[
+            crossing.clone(),
+            unknown.because("the table inet chinthe has set the mark"),
+        ],
     );
 
     // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node
@@ -713,6 +770,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         "after DNAT: packets that no service has taken",
     );
     let rules = [
+        crossing,
         has_steps_left(version, on_its_interface.clone())
             .only_after_syn()
             .jump("unclaimed"),
@@ -740,12 +798,6 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         );
     }
 
-    batch.add_filter_chain(
-        "postrouting",
-        POSTROUTING,
-        AFTER_FIREWALL,
-        "after the host's firewall",
-    );
     let sent = version
         .destination(version.ttl(in_ring).within(&TTL_RANGE.0, &TTL_RANGE.1))
         .renew_in("sent", lifetime);
@@ -753,22 +805,70 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         "postrouting",
         &sent.because("shows that the firewall lets the copies out"),
     );
+}
+
+/// Adds the chains for a bridge whose guests are clients of the VIP. They would turn conntrack on,
+/// so other hosts don't get them. `proxied` is the rule for the proxy's connections.
+///
+/// The replies of another node to a guest cross the bridge. A stateful firewall drops them unless
+/// conntrack has also seen the guest's packets, so these are passed on only after conntrack. And
+/// Docker's DNAT takes every frame for a local address, which a hidden VIP is.
+fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
+    batch.add_filter_chain(
+        "tracked",
+        PREROUTING,
+        FIRST_AFTER_CONNTRACK,
+        "after conntrack: proxied connections",
+    );
+    batch.add_rules("tracked", &[crossing().accept(), proxied]);
+    let hook = batch.hook(PREROUTING, FIRST_AFTER_CONNTRACK);
+    batch.add_base_chain(
+        "guests",
+        "nat",
+        &hook,
+        "no DNAT for frames that cross to the holder",
+    );
+    let to_holder = version.destination(crossing()).in_set("hidden");
+    batch.add_rule("guests", &to_holder.keep_destination(version));
+}
+
+/// Adds the chains that drop replies of this node. They change no packet.
+fn add_silencing(batch: &mut Batch, version: Version) {
+    batch.add_filter_chain(
+        "postrouting",
+        POSTROUTING,
+        AFTER_FIREWALL,
+        "after the host's firewall",
+    );
+    let reset = version
+        .source(Rule::new().only_reset_without_ack())
+        .in_set("doubted");
+    batch.add_rule(
+        "postrouting",
+        &reset
+            .drop()
+            .because("a silent node may have this connection"),
+    );
+
+    batch.add_filter_chain(
+        "output",
+        OUTPUT,
+        AFTER_FIREWALL,
+        "hides a VIP that this node has without holding it",
+    );
     let from_hidden = version
         .source(Rule::new())
         .in_set("hidden")
         .protocol_is(version.icmp);
-    let echo_reply = version
-        .source(
-            from_hidden
-                .clone()
-                .bytes_are(Header::Transport, 0, &[version.echo_reply]),
-        )
-        .in_set("on_link");
-    let to_network = echo_reply
+    let echo_reply = from_hidden
+        .clone()
+        .bytes_are(Header::Transport, 0, &[version.echo_reply]);
+    let on_link = version.source(echo_reply).in_set("on_link");
+    let to_network = on_link
         .load_meta(Meta::OutputInterface, 0)
-        .differs_from(&loopback);
+        .differs_from(&interface_name("lo"));
     batch.add_rule(
-        "postrouting",
+        "output",
         &to_network
             .drop()
             .because("other nodes would take this one for a holder"),
@@ -776,12 +876,43 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     if !version.is_ipv4() {
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
         batch.add_rule(
-            "postrouting",
+            "output",
             &advertisement
                 .drop()
                 .because("only the holder answers for the VIP"),
         );
     }
+}
+
+/// Adds the chains that keep new clients from a program that may serve only on the holder. They come
+/// from the node itself, or have an old entry in their ARP cache.
+fn add_closed_ports(batch: &mut Batch, version: Version) {
+    batch.add_chain(
+        "closed",
+        "a draining node accepts connections only for the proxy and at local_ports",
+    );
+    let rules = [
+        Rule::new().only_to_transparent_socket().accept(),
+        version
+            .destination_and_port(Rule::new().only_tcp(), 0)
+            .in_set("local_ports")
+            .accept(),
+        from_network(Rule::new())
+            .drop()
+            .because("the repeated SYN reaches the new holder"),
+        Rule::new().only_tcp().reject(),
+    ];
+    batch.add_rules("closed", &rules);
+    batch.add_filter_chain(
+        "accepting",
+        INPUT,
+        AFTER_FIREWALL,
+        "new connections to a draining VIP",
+    );
+    batch.add_rule(
+        "accepting",
+        &to(version, "closed").only_first_syn().jump("closed"),
+    );
 }
 
 /// Adds the chains that let this node check a VIP that it has itself.
@@ -867,9 +998,22 @@ fn add_sets(
     add("passed_on", |moved| moved.ring.next.is_some());
     add("doubted", |moved| moved.ring.is_in_doubt);
     add("hidden", |moved| moved.is_hidden);
+    add("closed", |moved| moved.open_ports.is_some());
     add("on_link", |moved| {
         moved.interface_name != interface_name(TUNNEL)
     });
+    let local_ports = addresses.iter().flat_map(|moved| {
+        let ports = moved.open_ports.iter().flatten();
+        // Each part of a key is padded to four bytes.
+        ports.map(|port| element(&[&octets(moved.vip)[..], &port.to_be_bytes(), &[0; 2]].concat()))
+    });
+    batch.add_expiring_set(
+        "local_ports",
+        version.with_port(),
+        None,
+        local_ports,
+        lifetime,
+    );
     let (kind, length) = version.address;
     let place = (kind << 6 | TYPE_INTERFACE_NAME, length + 16);
     batch.add_dynamic_set("admitted", place, None);

@@ -13,7 +13,7 @@ use crate::netlink::{
     Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events,
     request,
 };
-use chinthe_core::guard::Reset;
+use chinthe_core::guard::{GuardVip, Reset};
 use chinthe_wire::path_check;
 
 /// The types of the messages, from `linux/sock_diag.h`.
@@ -49,6 +49,8 @@ struct Socket {
     remote: SocketAddr,
     user: u32,
     is_transparent: bool,
+    /// No program has the socket: it isn't accepted yet, or it is closed. Its user is then unknown.
+    is_orphan: bool,
     /// Its program has closed it, and the other side has got all data.
     is_finished: bool,
 }
@@ -84,9 +86,20 @@ impl Socket {
             remote: end(2, 20)?,
             user,
             is_transparent: options.is_some_and(|options| options & TRANSPARENT != 0),
+            is_orphan: inode == 0,
             // A connection also has no inode before it is accepted. A FIN counts as one byte.
             is_finished: inode == 0 && state != ESTABLISHED && unacknowledged <= 1,
         })
+    }
+
+    /// Whether a reset includes this connection of a local program.
+    fn gets(&self, reset: Reset, vip: &GuardVip) -> bool {
+        let may_be_proxy = self.is_transparent && self.is_orphan;
+        if may_be_proxy || vip.local_ports.contains(&self.local.port()) {
+            reset.local_ports
+        } else {
+            reset.other_ports
+        }
     }
 
     fn is_connected(&self) -> bool {
@@ -170,7 +183,7 @@ impl Sockets {
         })
     }
 
-    /// See [`Reset::Stranded`]. A client that connects while this node has the VIP gets that as its
+    /// See [`Reset::stranded`]. A client that connects while this node has the VIP gets that as its
     /// source, unless it chooses another one.
     fn stranded(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
         let servers = self
@@ -190,24 +203,24 @@ impl Sockets {
         })
     }
 
-    pub(super) fn count(&self, vip: &[IpAddr], daemon_user: Option<u32>) -> u64 {
-        self.of_programs(vip, daemon_user).count() as u64
+    /// The number of connections of local programs that remain after a reset.
+    pub(super) fn count(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> u64 {
+        let all = self.of_programs(&vip.addresses, daemon_user);
+        all.filter(|socket| !socket.gets(reset, vip)).count() as u64
     }
 
     /// Ends connections. Their programs get an error, and their other ends a reset.
     pub(super) fn reset(
         &self,
-        vip: &[IpAddr],
+        vip: &GuardVip,
         reset: Reset,
         daemon_user: Option<u32>,
     ) -> io::Result<()> {
-        let stranded = (reset >= Reset::Stranded).then(|| self.stranded(vip));
-        let of_programs = (reset >= Reset::All).then(|| self.of_programs(vip, daemon_user));
-        for socket in stranded
-            .into_iter()
-            .flatten()
-            .chain(of_programs.into_iter().flatten())
-        {
+        let stranded = reset.stranded.then(|| self.stranded(&vip.addresses));
+        let of_programs = self
+            .of_programs(&vip.addresses, daemon_user)
+            .filter(|socket| socket.gets(reset, vip));
+        for socket in stranded.into_iter().flatten().chain(of_programs) {
             let reply = request(
                 &self.kernel,
                 &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, &socket.id),
@@ -257,7 +270,9 @@ mod tests {
         let _server = listener.accept().unwrap();
         let mut sockets = Sockets::read(&vip.into()).unwrap();
         assert_eq!(
-            sockets.count(&vip, Some(rustix::process::geteuid().as_raw())),
+            sockets
+                .of_programs(&vip, Some(rustix::process::geteuid().as_raw()))
+                .count(),
             1
         );
         assert_eq!(sockets.stranded(&vip).count(), 0);

@@ -6,6 +6,7 @@
 //! spread has a TTL of the [ring](super::ring), and no node spreads it again.
 //!
 //! The rules also send the datagrams of the [`spread_check`] back, and record those that come back.
+//! Each VIP needs that check, because a planned move relies on it.
 //! They apply only to the addresses in the sets `vips4` and `vips6`, whose elements expire if the
 //! guard dies.
 
@@ -37,11 +38,11 @@ const SEED: u32 = 7780;
 /// How long the set `reached` has an address: until the next check has come back.
 const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(300));
 
-/// A VIP that all nodes serve.
+/// A VIP, with shares if all nodes serve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpreadVip {
     pub(super) addresses: Vec<IpAddr>,
-    /// Without the holder, which the rules don't depend on.
+    /// Without the peer, which the rules don't depend on.
     pub(super) shares: Shares,
     pub(super) interface: Link,
 }
@@ -64,7 +65,7 @@ pub(super) fn table(
     let mut batch = Batch::replacement(
         FAMILY,
         name,
-        "active = all: gives each node its share of the clients",
+        "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
     add_vips(&mut batch, vips, lifetime);
     for version in Version::ALL {
@@ -91,7 +92,9 @@ pub(super) fn table(
                 .flat_map(|vip| &vip.addresses)
                 .any(|address| version.has(*address))
             {
-                add_spreading(&mut batch, &ingress, version, link, &vips, ports);
+                if !ports.is_empty() {
+                    add_spreading(&mut batch, &ingress, version, link, &vips, ports);
+                }
                 add_check(&mut batch, &ingress, version, link, &vips);
             }
         }
@@ -239,7 +242,7 @@ fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
 fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
     let addresses = vips
         .iter()
-        .filter_map(|vip| vip.addresses.first())
+        .flat_map(|vip| &vip.addresses)
         .filter(|address| version.has(**address));
     let addresses: Vec<IpAddr> = addresses.copied().collect();
     let Some(foreign) = addresses
@@ -267,7 +270,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
         ingress,
         &reply
             .drop()
-            .because("spread check: the holder's frames reach this node"),
+            .because("spread check: the other node's frames reach this one"),
     );
 
     let request =

@@ -114,7 +114,9 @@ const UDP_CHECKSUM: u32 = 6;
 /// Where the TCP header has its flags.
 const TCP_FLAGS: u32 = 13;
 const SYN: [u8; 1] = [0x02];
+const RST: [u8; 1] = [0x04];
 const ACK_OR_RST: [u8; 1] = [0x14];
+const ACK_OR_SYN: [u8; 1] = [0x12];
 /// The kind of the TCP option "maximum segment size" (RFC 9293 section 3.2).
 const SEGMENT_SIZE: u8 = 2;
 const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
@@ -303,6 +305,22 @@ impl Rule {
     /// connection.
     pub(crate) fn only_after_syn(self) -> Self {
         self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
+    }
+
+    /// Continues if the packet is TCP with the flag SYN and without ACK.
+    pub(crate) fn only_first_syn(self) -> Self {
+        self.only_tcp()
+            .load_tcp_flags()
+            .change_bits(&ACK_OR_SYN, &[0])
+            .compare(&SYN)
+    }
+
+    /// Continues if the packet is TCP with the flag RST and without ACK.
+    pub(crate) fn only_reset_without_ack(self) -> Self {
+        self.only_tcp()
+            .load_tcp_flags()
+            .change_bits(&ACK_OR_RST, &[0])
+            .compare(&RST)
     }
 
     /// Loads the flags of a TCP packet.
@@ -547,6 +565,13 @@ impl Rule {
             "nat",
             &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port),
         )
+    }
+
+    /// DNAT to the packet's own destination. Later NAT chains then leave the connection alone.
+    pub(crate) fn keep_destination(self, version: Version) -> Self {
+        version
+            .destination(self)
+            .expression("nat", &nat(NFT_NAT_DNAT, version))
     }
 
     /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so

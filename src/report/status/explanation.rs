@@ -107,6 +107,7 @@ mod tests {
                 effective_priority: 91,
                 eligible: false,
                 explanation: explanation(1, -10, "it is draining"),
+                ..Candidate::default()
             },
         );
         status.members[1].state = MemberState::Dead;

@@ -309,7 +309,7 @@ pub enum Fence {
 }
 
 /// A member that is configured for a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidate {
     /// The name of the candidate.
     pub node: String,
@@ -317,6 +317,12 @@ pub struct Candidate {
     pub effective_priority: u8,
     /// Whether the candidate can hold the VIP now.
     pub eligible: bool,
+    /// Whether clients may be connected through the candidate although it doesn't hold the VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_ring: bool,
+    /// Its open connections from before a move; absent until they are counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining_connections: Option<u32>,
     /// What its role and its priority follow from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,

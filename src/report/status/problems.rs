@@ -275,6 +275,8 @@ problems! {
         "A node has no route to the subnet of a VIP.";
     PathCheckBlocked(service: &'a str, address: SocketAddr) "path_check_blocked" Note Node after 3 s:
         "A path check fails where clients are served, or at the own address of every node.";
+    DrainingUnavailable(vip: &'a str, refusal: Option<&'a str>) "draining_unavailable" Note Node after 0 s:
+        "A planned move resets the connections of the proxy and at `local_ports`, because the nodes can't pass packets to each other.";
     NodeLate() "node_late" Note Node after 0 s:
         "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
     SecretChanges(used: u32, others: &'a [u32]) "secret_changes" Note Node after 0 s:
@@ -614,10 +616,27 @@ impl Problem<'_> {
                 "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
                  `chinthe_driver_lateness_seconds` has the times",
             ),
+            Self::DrainingUnavailable { vip, refusal } => {
+                let (cause, hint) = match refusal {
+                    Some(reason) => (
+                        format!("its kernel refuses {reason}"),
+                        "the rules need the modules nft_fwd_netdev, nft_socket, nft_tproxy and nft_dup_ipv4, outside of a user namespace",
+                    ),
+                    None => (
+                        "no test packet with a client's source address arrives from the next holder".into(),
+                        "a port filter of the hypervisor or switch may drop such packets: allow foreign source addresses from the nodes. Or the other node's kernel or firewall has a problem of its own",
+                    ),
+                };
+                text(
+                    vip,
+                    format!("a move of `{vip}` from `{node}` resets open connections: {cause}"),
+                    hint,
+                )
+            }
             Self::DrainingBlocked {} => text(
                 node,
                 format!(
-                    "connections from before a planned move stall, because the firewall of `{node}` drops their packets"
+                    "connections from before a planned move can't continue, because the firewall of `{node}` drops their packets"
                 ),
                 "add `ct state untracked accept` to the output chain on all nodes",
             ),

@@ -1,10 +1,11 @@
-//! The connections of other programs on a VIP without a service: they continue after a planned move
-//! or a pause, and none hangs.
+//! The connections of other programs on a VIP without a service. Those at `local_ports` continue
+//! after a planned move, and all others get a reset. All continue through a pause.
 
 use std::error::Error;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::process::Stdio;
 use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
@@ -20,9 +21,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
         .rewrites_packets(),
     test_fn!(they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies).rewrites_packets(),
-    test_fn!(a_failed_check_resets_them_also_without_a_successor).rewrites_packets(),
-    test_fn!(a_failed_check_with_a_weight_resets_them_unless_an_operator_has_moved_the_vip)
+    test_fn!(a_failed_check_resets_only_those_at_other_ports_also_without_a_successor)
         .rewrites_packets(),
+    test_fn!(a_failed_check_with_a_weight_resets_them_only_through_a_move),
+    test_fn!(those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies),
+    test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end).rewrites_packets(),
+    test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder).rewrites_packets(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
         .rewrites_packets(),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
@@ -31,6 +35,8 @@ pub(super) const TESTS: &[Test] = &[
 /// The ports of the programs that listen on all addresses, and on the VIP.
 const ON_ALL: u16 = 5000;
 const ON_VIP: u16 = 5001;
+const BOTH_PORTS: &str = "local_ports = [5000, 5001]\n";
+const FIRST_PORT: &str = "local_ports = [5000]\n";
 
 /// Nodes with a VIP for both IP versions, and the listeners of their programs.
 struct Cluster {
@@ -46,8 +52,15 @@ struct Connection {
 }
 
 impl Cluster {
-    /// Returns when ha1 holds the VIP. `options` continue the table of the VIP.
+    /// Returns when only ha1 has the VIP.
     fn start(sandbox: Sandbox, nodes: usize, options: &str) -> Result<Self, Box<dyn Error>> {
+        let cluster = Self::prepare(sandbox, nodes, options)?;
+        cluster.await_only("ha1")?;
+        Ok(cluster)
+    }
+
+    /// Starts the nodes. `options` continue the table of the VIP.
+    fn prepare(sandbox: Sandbox, nodes: usize, options: &str) -> Result<Self, Box<dyn Error>> {
         let names: String = (1..=nodes)
             .map(|node| format!("nodes.ha{node} = '192.168.56.2{node}'\n"))
             .collect();
@@ -77,9 +90,7 @@ impl Cluster {
             };
             listeners.push(node.machine().namespace().within(all)?);
         }
-        let cluster = Self { lab, listeners };
-        cluster.await_only("ha1")?;
-        Ok(cluster)
+        Ok(Self { lab, listeners })
     }
 
     fn await_holder(&self, name: &str) -> Outcome {
@@ -208,10 +219,19 @@ fn assert_reset(connections: &[Connection]) {
     }
 }
 
+/// The same, and their programs have got an error, too.
+fn assert_reset_on_both_ends(connections: &[Connection]) {
+    assert_reset(connections);
+    for mut server in connections.iter().map(|connection| &connection.server) {
+        let result = server.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(result, Err(ErrorKind::ConnectionAborted), "{server:?}");
+    }
+}
+
 fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
     sandbox: Sandbox,
 ) -> Outcome {
-    let cluster = Cluster::start(sandbox, 3, "")?;
+    let cluster = Cluster::start(sandbox, 3, BOTH_PORTS)?;
     let ha2 = cluster.lab.node("ha2")?;
     let mut open = cluster.connect("client", 1)?;
     open.extend(cluster.connect("ha1", 1)?);
@@ -238,7 +258,7 @@ fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
 }
 
 fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandbox) -> Outcome {
-    let cluster = Cluster::start(sandbox, 2, "drain_timeout = '1s'")?;
+    let cluster = Cluster::start(sandbox, 2, &format!("{BOTH_PORTS}drain_timeout = '1s'"))?;
     let mut open = cluster.connect("client", 1)?;
     open.extend(cluster.connect("ha1", 1)?);
     cluster.move_to("ha2")?;
@@ -259,15 +279,30 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
     Ok(())
 }
 
-fn a_failed_check_resets_them_also_without_a_successor(sandbox: Sandbox) -> Outcome {
-    let options =
+fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
+    sandbox: Sandbox,
+) -> Outcome {
+    let check =
         "track = [{ check = 'role' }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
-    let cluster = Cluster::start(sandbox, 2, options)?;
+    let cluster = Cluster::start(sandbox, 2, &format!("{FIRST_PORT}{check}"))?;
     for (number, name) in [(1, "ha1"), (2, "ha2")] {
         cluster.await_only(name)?;
+        let node = cluster.lab.node(name)?;
         let open = cluster.connect("client", number)?;
-        set_check(cluster.lab.node(name)?, 1)?;
-        assert_reset(&open);
+        let (named, others) = open.split_at(2);
+        set_check(node, 1)?;
+        assert_reset_on_both_ends(others);
+        cluster.await_count(name, named.len())?;
+        assert_continue(named);
+        // The program of a former primary gets no new client either.
+        let refusal = node
+            .machine()
+            .namespace()
+            .within(|| TcpStream::connect((VIP, ON_VIP)));
+        assert_eq!(
+            refusal.err().map(|error| error.kind()),
+            Some(ErrorKind::ConnectionRefused)
+        );
     }
     let is_gone = || {
         cluster
@@ -281,20 +316,93 @@ fn a_failed_check_resets_them_also_without_a_successor(sandbox: Sandbox) -> Outc
         .wait_for("no node to have the VIP", PATIENCE, is_gone)?)
 }
 
-fn a_failed_check_with_a_weight_resets_them_unless_an_operator_has_moved_the_vip(
-    sandbox: Sandbox,
-) -> Outcome {
+fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox) -> Outcome {
     let options = "track = [{ check = 'role', weight = -20 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
     let cluster = Cluster::start(sandbox, 2, options)?;
     let open = cluster.connect("client", 1)?;
-    set_check(cluster.lab.node("ha1")?, 1)?;
-    assert_reset(&open);
-    cluster.move_to("ha1")?;
+    for (name, priority) in [("ha2", 80), ("ha1", 90)] {
+        let node = cluster.lab.node(name)?;
+        set_check(node, 1)?;
+        let has_dropped = || {
+            node.status()
+                .is_ok_and(|status| status["vips"][0]["effective_priority"] == priority)
+        };
+        cluster
+            .lab
+            .wait_for("the lower priority", PATIENCE, has_dropped)?;
+    }
+    assert_continue(&open);
+    set_check(cluster.lab.node("ha2")?, 0)?;
+    assert_reset_on_both_ends(&open);
+    Ok(())
+}
+
+fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = Cluster::start(sandbox, 2, "")?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    let open = cluster.connect("client", 1)?;
+    ha1.terminate()?;
+    assert_reset_on_both_ends(&open);
+    // A node that waits for its connections takes 30 s.
+    ha1.wait_exit(PATIENCE / 4)?;
+    ha1.start()?;
     cluster.await_only("ha1")?;
+
+    let open = cluster.connect("client", 1)?;
+    ha1.stop_daemon()?;
+    cluster.lab.wait_for("the takeover", PATIENCE, || {
+        holder(ha2).as_deref() == Some("ha2")
+    })?;
+    ha1.cont()?;
+    assert_reset_on_both_ends(&open);
+    cluster.await_only("ha1")?;
+
+    let open = cluster.connect("client", 1)?;
+    ha1.kill9_daemon()?;
+    assert_reset_on_both_ends(&open);
+    Ok(())
+}
+
+fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: Sandbox) -> Outcome {
+    let cluster = Cluster::start(sandbox, 2, FIRST_PORT)?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    let open = cluster.connect("client", 1)?;
+    let output = ha2.command().args(["drain", "--node", "ha1"]).succeed()?;
+    assert!(output.ends_with("open connections on ha1: 2\n"), "{output}");
+    assert_eq!(ha1.status()?["vips"][0]["draining_connections"], 2);
+    let mut command = ha2.command();
+    command.args(["drain", "--node", "ha1", "--wait"]);
+    let mut waiting = command.stdout(Stdio::piped()).spawn()?;
+    assert!(!holds_within(Duration::from_secs(2), || !matches!(
+        waiting.try_wait(),
+        Ok(None)
+    )));
+    assert_continue(&open[..2]);
+    drop(open);
+    let output = waiting.wait_with_output()?;
+    assert!(
+        output.status.success() && output.stdout.ends_with(b"ha1: 0\n"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+fn with_active_all_those_at_other_ports_stay_only_on_the_holder(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'web'\nlisten = ['0.0.0.0:80']\nbackend = [{ name = 'web1', address = '192.168.56.11:80' }]";
+    let cluster = Cluster::prepare(
+        sandbox,
+        2,
+        &format!("active = 'all'\n{FIRST_PORT}{service}"),
+    )?;
+    cluster.await_holder("ha1")?;
     let open = cluster.connect("client", 1)?;
     cluster.move_to("ha2")?;
-    cluster.await_count("ha1", open.len())?;
-    assert_continue(&open);
+    assert_reset_on_both_ends(&open[2..]);
+    assert_continue(&open[..2]);
     Ok(())
 }
 
@@ -318,7 +426,8 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
             ha1.machine().cut_off(true)?;
         }
         await_takeover()?;
-        assert_continue(&cluster.connect("client", 2)?);
+        let meanwhile = cluster.connect("client", 2)?;
+        assert_continue(&meanwhile);
         // These packets reach the new holder.
         open.iter().try_for_each(Connection::send)?;
         assert!(!holds_within(Duration::from_millis(300), || !matches!(
@@ -333,6 +442,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
         open.iter().try_for_each(Connection::receive)?;
         cluster.await_only("ha1")?;
         assert_continue(&open);
+        assert_reset_on_both_ends(&meanwhile);
         // Without a carrier, ha1 has released the VIP. So it returns as a backup, and ha2 is the
         // holder for a while.
         if !loses_carrier {
@@ -356,7 +466,7 @@ fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> O
     let cluster = Cluster::start(
         sandbox,
         2,
-        &format!("routes = [{{ to = 'default', via = '{client}', metric = 50 }}]"),
+        &format!("{BOTH_PORTS}routes = [{{ to = 'default', via = '{client}', metric = 50 }}]"),
     )?;
     let ha1 = cluster.lab.machine("ha1")?;
     let ip = |arguments: &str| ha1.command("ip").args(arguments.split(' ')).succeed();

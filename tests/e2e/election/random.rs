@@ -237,6 +237,7 @@ impl Settings {
             add(format_args!(
                 "[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'"
             ));
+            add(format_args!("local_ports = [{LOCAL_SESSIONS}]"));
             if self.is_all_active() {
                 add(format_args!("active = 'all'"));
             }

@@ -26,7 +26,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules),
     test_fn!(an_old_holder_whose_rules_are_refused_ends_the_draining).rewrites_packets(),
     test_fn!(an_old_holder_neither_forwards_nor_answers_late_packets).rewrites_packets(),
-    test_fn!(an_output_chain_that_stalls_draining_connections_is_reported).rewrites_packets(),
+    test_fn!(an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_reset)
+        .rewrites_packets(),
 ];
 
 const CONNECTIONS: usize = 20;
@@ -277,7 +278,9 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
     Ok(())
 }
 
-fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox) -> Outcome {
+fn an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_reset(
+    sandbox: Sandbox,
+) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
@@ -298,11 +301,19 @@ fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox
             is_reported_by(ha1) && is_reported_by(ha2)
         })?;
 
+    scene.await_drained()?;
+    let survivors = sessions.finish();
+    assert_eq!(survivors.survived, 0);
+    assert!(is_reported_by(ha2), "the problem outlasts the connections");
+
     // The rule of the hint.
     nft(
         ha2.machine(),
         &["add rule inet firewall output ct state untracked accept"],
     )?;
+    scene.moves_to("ha1", |lab| tell(lab, &["move", "vi_1", "ha1"]))?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.await_progress(&sessions)?;
     let is_forgotten = || !is_reported_by(ha1) && !is_reported_by(ha2);
     scene

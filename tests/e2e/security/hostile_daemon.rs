@@ -274,6 +274,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         is_owner: false,
         interface: "eth1".into(),
         is_routed: false,
+        is_all_active: false,
+        local_ports: [].into(),
         inherited: Inherited::default(),
     };
     let named = GuardConfig {
@@ -395,11 +397,11 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
     for id in [VipId(2), id] {
         orders.push(Order::SetShares(
             id,
-            Some(Shares {
+            Shares {
                 nodes: vec![mac],
                 steps: u8::MAX,
-                holder: Some(mac),
-            }),
+                peer: Some(mac),
+            },
         ));
         orders.push(Order::TryNeighbour(id, FOREIGN));
         let for_vip = [

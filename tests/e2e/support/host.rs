@@ -157,7 +157,9 @@ fn openings(config: &Config) -> Vec<String> {
         .vips
         .iter()
         .filter(|vip| vip.announce == config::Announce::Route);
+    let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
     services
+        .chain(local_ports.map(|port| format!("tcp dport {port}")))
         .chain(admin)
         .chain(vrrp)
         .chain(routed.map(|_| "udp dport 7782".to_owned()))

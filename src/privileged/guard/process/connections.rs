@@ -3,14 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
 
 use tokio::task::JoinHandle;
 
 use super::reporter::Reporter;
 use crate::guard::sockets::Sockets;
 use chinthe_core::VipId;
-use chinthe_core::guard::{GuardedVip, Report, Reset, VipReport};
+use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipReport};
 
 /// The number of connections of each VIP, and the first error.
 type Counts = (Vec<(VipId, u64)>, io::Result<()>);
@@ -27,8 +26,7 @@ pub(super) struct Connections {
 
 impl Connections {
     pub(super) fn order(&mut self, vip: VipId, reset: Reset, daemon_user: u32) {
-        let ordered = self.ordered.entry(vip).or_default();
-        *ordered = reset.max(*ordered);
+        *self.ordered.entry(vip).or_default() |= reset;
         self.daemon_user = Some(daemon_user);
     }
 
@@ -37,15 +35,13 @@ impl Connections {
             let ordered = std::mem::take(&mut self.ordered);
             let daemon_user = self.daemon_user;
             let orders = vips.iter().filter_map(|vip| {
+                let mut reset = *ordered.get(&vip.config.id)?;
                 // On a node without the addresses, all clients of the VIP look stranded.
-                let reset = ordered.get(&vip.config.id).map(|reset| {
-                    if vip.has_hold() || vip.is_draining {
-                        *reset
-                    } else {
-                        Reset::Nothing
-                    }
-                });
-                Some((vip.config.id, vip.config.addresses.clone(), reset?))
+                reset.stranded &= vip.has_hold() || vip.is_draining;
+                // The node has got the VIP back since the order.
+                reset.local_ports &= !vip.has_hold();
+                reset.other_ports &= !vip.has_hold();
+                Some((vip.config.clone(), reset))
             });
             let orders: Vec<_> = orders.collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
@@ -70,37 +66,31 @@ impl Connections {
     }
 }
 
-/// Resets all connections of some VIPs after the daemon has ended, and waits for that.
+/// Resets the connections of all programs at some VIPs, also those of the proxy, and waits for that.
 pub(super) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
-        .map(|vip| &vips[*vip].config)
-        .map(|vip| (vip.id, vip.addresses.clone(), Reset::All));
-    // No process is left to read a report.
+        .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));
+    // The daemon has ended, or its next order for resets reports the same error.
     drop(carry_out(&orders.collect::<Vec<_>>(), None));
 }
 
-fn carry_out(orders: &[(VipId, Vec<IpAddr>, Reset)], daemon_user: Option<u32>) -> Counts {
-    let sockets = Sockets::read(
-        &orders
-            .iter()
-            .flat_map(|(_, addresses, _)| addresses)
-            .copied()
-            .collect(),
-    );
-    let count = |addresses| {
+fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
+    let addresses = orders.iter().flat_map(|(vip, _)| &vip.addresses);
+    let sockets = Sockets::read(&addresses.copied().collect());
+    let count = |vip, reset| {
         sockets
             .as_ref()
-            .map_or(0, |sockets| sockets.count(addresses, daemon_user))
+            .map_or(0, |sockets| sockets.count(vip, reset, daemon_user))
     };
     let counts = orders
         .iter()
-        .map(|(vip, addresses, _)| (*vip, count(addresses)))
+        .map(|(vip, reset)| (vip.id, count(vip, *reset)))
         .collect();
     let reset = |sockets: Sockets| {
         orders
             .iter()
-            .try_for_each(|(_, addresses, reset)| sockets.reset(addresses, *reset, daemon_user))
+            .try_for_each(|(vip, reset)| sockets.reset(vip, *reset, daemon_user))
     };
     (counts, sockets.and_then(reset))
 }

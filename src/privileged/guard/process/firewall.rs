@@ -14,13 +14,14 @@ use tokio::io::unix::AsyncFd;
 
 use super::interfaces::{Interface, Interfaces};
 use super::reporter::Reporter;
+use crate::forwarding::conntrack_setting;
 use crate::guard::clock::now;
 use crate::guard::fence::{Fence, FencedVip, Table, numbers};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
-use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
+use chinthe_core::guard::{Event, Guard, GuardedVip, Part, Report};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence before it waits: an interface can disappear
@@ -151,41 +152,31 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        if self.move_rules.is_supported() {
-            self.move_rules.renew(moves(vips, interfaces));
-        }
+        self.move_rules.renew(self.moves(vips, interfaces));
     }
 
     pub(super) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        if self.move_rules.is_supported() {
-            match self
-                .reporter
-                .wait_for(self.move_rules.replace(moves(guard.vips(), interfaces)))
-                .await
-            {
-                Ok(()) => return,
-                Err(error) => self.report_refused_move_rules(&error),
-            }
-        }
-        guard.handle(Event::MoveRulesRefused, now());
-    }
-
-    /// Finds out whether the kernel accepts the rules for draining VIPs.
-    pub(super) async fn try_move_rules(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
-        if self.move_rules.is_supported()
-            && let Err(error) = self
-                .reporter
-                .wait_for(self.move_rules.try_out(moves(vips, interfaces)))
-                .await
-        {
-            self.report_refused_move_rules(&error);
+        self.report_trial();
+        let moves = self.moves(guard.vips(), interfaces);
+        if let Err(error) = self.reporter.wait_for(self.move_rules.replace(moves)).await {
+            self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
+            guard.handle(Event::MoveRulesRefused, now());
         }
     }
 
-    fn report_refused_move_rules(&self, error: &io::Error) {
-        self.reporter.trouble(format!(
-            "open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"
-        ));
+    /// Reports whether the kernel accepts the rules that pass packets on, as soon as that is known.
+    fn report_trial(&mut self) {
+        if let Some(result) = self.move_rules.take_trial() {
+            self.reporter
+                .rejected(Part::Ring, "passing packets on", result.err());
+        }
+    }
+
+    fn moves(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
+        Moves {
+            is_reduced: self.move_rules.is_reduced,
+            ..moves(vips, interfaces)
+        }
     }
 
     pub(super) fn set_forwarding(&mut self, has_forwarder: bool) {
@@ -238,6 +229,7 @@ impl Firewall {
         if changed.contains(&Family::Inet) {
             self.remove_unused_forwarding();
         }
+        self.report_trial();
         let rules = &mut self.move_rules;
         if let Some(are_dropped) = rules.check_copies() {
             self.reporter.add(&Report::Copies { are_dropped });
@@ -247,11 +239,7 @@ impl Firewall {
             self.update_move_rules(guard, interfaces).await;
         } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
             rules.mark_as_unknown();
-            rules.renew(if rules.is_supported() {
-                moves(guard.vips(), interfaces)
-            } else {
-                Moves::default()
-            });
+            self.move_rules.renew(self.moves(guard.vips(), interfaces));
         }
         let fence = &mut self.fence;
         for (vip, is_open) in fence.finished_check() {
@@ -310,16 +298,27 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
                 }));
         }
         if vip.is_moving() {
+            moves.has_tracked_bridge |= interface
+                .open
+                .as_ref()
+                .is_some_and(|open| open.link.is_bridge);
+            let is_closed = vip.is_draining && !vip.config.is_all_active;
             moves
                 .addresses
                 .extend(addresses.map(|address| MovedAddress {
                     vip: *address,
                     ring: vip.ring(),
                     is_hidden: vip.is_hidden(),
+                    open_ports: is_closed.then(|| vip.config.local_ports.clone()),
                     interface: interface.index(),
                     interface_name: interface.name_in_rules(),
                 }));
         }
+    }
+    moves.has_tracked_bridge =
+        moves.has_tracked_bridge && conntrack_setting("nf_conntrack_count") > Some(0);
+    if !moves.addresses.is_empty() {
+        moves.own_macs.extend(interfaces.own_macs.values());
     }
     moves
 }

@@ -294,7 +294,7 @@ pub(super) struct Interfaces {
     /// The node's own address.
     pub(super) node: IpAddr,
     /// The MAC addresses of all interfaces of this machine, by their index.
-    own_macs: BTreeMap<u32, Mac>,
+    pub(super) own_macs: BTreeMap<u32, Mac>,
     /// When the state of the interfaces is read again, although the kernel has reported no change.
     pub(super) recheck_at: Option<Time>,
 }

@@ -104,8 +104,13 @@ impl GuardProcess {
             {
                 self.follow_interfaces(None).await;
             }
-            self.spreading
-                .maintain(&self.interfaces, &mut self.tables, &self.reporter);
+            let drops_copies = self.firewall.move_rules.are_copies_dropped();
+            self.spreading.maintain(
+                drops_copies,
+                &self.interfaces,
+                &mut self.tables,
+                &self.reporter,
+            );
             self.tables.maintain(rules_changed);
             self.firewall
                 .maintain(rules_changed, &mut self.guard, &self.interfaces)

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::guard::address::Refusals;
 use crate::launcher::channel::Channel;
-use chinthe_core::guard::Report;
+use chinthe_core::guard::{Part, Report};
 use chinthe_core::timing::GUARD_HEARTBEAT;
 
 /// A request that the kernel has refused.
@@ -48,6 +48,16 @@ impl Reporter {
                 and_more(refused.len())
             ));
         }
+    }
+
+    /// Reports whether the kernel has refused the rules for a `purpose`.
+    pub(super) fn rejected(&self, part: Part, purpose: &str, error: Option<io::Error>) {
+        let reason = error.map(|error| match error.kind() {
+            // The guard has `CAP_NET_ADMIN`, or it would not have started.
+            io::ErrorKind::PermissionDenied => format!("the rules for {purpose}: it lets no rule change a packet in a user namespace, such as an unprivileged container"),
+            _ => format!("the rules for {purpose}: {error}"),
+        });
+        self.add(&Report::Rejected(part, reason));
     }
 
     /// Reports that the guard can't work on this machine.

@@ -1,12 +1,15 @@
-//! Keeps the [`spreading`] rules in force, and checks whether the holder's packets arrive.
+//! Keeps the [`spreading`] rules in force, and checks whether the packets that another node passes
+//! on arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use super::interfaces::Interfaces;
+use super::interfaces::{AttachedVip, Interfaces};
 use super::reporter::Reporter;
 use super::tables::Tables;
 use crate::guard::clock::now;
+use crate::guard::protocol::GuardConfig;
 use crate::guard::requests::PendingReply;
 use crate::guard::spreading::{self, Link, SpreadVip};
 use crate::netlink::nf_tables::keys;
@@ -24,12 +27,14 @@ const DATAGRAMS: usize = 4;
 /// The pauses between the steps of a round.
 const STEP: Duration = Duration::from_millis(50);
 
-/// The VIPs that all nodes serve. No method waits for the kernel.
+/// The shares and the checks of all VIPs. No method waits for the kernel.
 pub(super) struct Spreading {
     ports: Vec<SpreadPorts>,
     rule_lifetime: Duration,
-    /// `None` until the daemon has sent any. Meanwhile the rules of an earlier guard stay.
-    vips: Option<BTreeMap<VipId, Check>>,
+    checks: BTreeMap<VipId, Check>,
+    /// All nodes serve a VIP, and the daemon has sent no shares yet. Meanwhile the rules of an
+    /// earlier guard stay.
+    awaits_shares: bool,
     /// The content of the rules.
     installed: Vec<SpreadVip>,
     step: Step,
@@ -46,42 +51,40 @@ enum Step {
 #[derive(Default)]
 struct Check {
     shares: Shares,
-    /// A datagram was sent to the holder in this round.
-    is_sent: bool,
+    /// The addresses from which datagrams were sent to the peer in this round.
+    sent_from: Vec<IpAddr>,
     misses: u32,
     reported: Option<bool>,
 }
 
 impl Spreading {
-    pub(super) fn new(
-        ports: Vec<SpreadPorts>,
-        rule_lifetime: Duration,
-        tables: &mut Tables,
-    ) -> Self {
-        if ports.is_empty() {
+    pub(super) fn new(config: &GuardConfig, tables: &mut Tables) -> Self {
+        if config.vips.is_empty() {
             tables.set(Part::Spreading, None);
         }
         Self {
-            ports,
-            rule_lifetime,
-            vips: None,
+            ports: config.spread_ports.clone(),
+            rule_lifetime: config.timing.rule_lifetime(),
+            checks: config
+                .vips
+                .iter()
+                .map(|vip| (vip.id, Check::default()))
+                .collect(),
+            awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
             step: Step::Send,
             step_at: Time::ZERO,
         }
     }
 
-    /// `None` for a VIP that only its holder serves.
-    pub(super) fn set_shares(&mut self, vip: VipId, shares: Option<Shares>) {
-        let vips = self.vips.get_or_insert_default();
-        let Some(shares) = shares else {
-            return drop(vips.remove(&vip));
-        };
-        let check = vips.entry(vip).or_default();
-        if shares.holder != check.shares.holder {
-            *check = Check::default();
+    pub(super) fn set_shares(&mut self, vip: VipId, shares: Shares) {
+        self.awaits_shares = false;
+        if let Some(check) = self.checks.get_mut(&vip) {
+            if shares.peer != check.shares.peer {
+                *check = Check::default();
+            }
+            check.shares = shares;
         }
-        check.shares = shares;
     }
 
     /// When [`maintain`](Self::maintain) is due.
@@ -90,21 +93,75 @@ impl Spreading {
     }
 
     /// Adapts the rules to the shares and the interfaces, and takes the next step of the round.
+    /// `drops_copies`: the host's firewall drops the packets that this node passes on in a ring.
     pub(super) fn maintain(
         &mut self,
+        drops_copies: bool,
         interfaces: &Interfaces,
         tables: &mut Tables,
         reporter: &Reporter,
     ) {
-        let Some(checks) = &mut self.vips else { return };
+        if self.awaits_shares {
+            return;
+        }
+        // The check doesn't pass the firewall. Without replies, an old holder resets the
+        // connections that would hang.
+        let vips = interfaces
+            .vips
+            .iter()
+            .filter(|vip| vip.config.is_all_active || !drops_copies);
+        let vips: Vec<&AttachedVip> = vips.collect();
+        self.install(&vips, interfaces, tables);
+        if self.installed.is_empty() || now() < self.step_at {
+            return;
+        }
         let name = tables.name(Part::Spreading);
-        // A VIP with a route needs only the check, which shows that the tunnel works.
-        let vips = interfaces.vips.iter().filter_map(|vip| {
+        let pause = match &mut self.step {
+            Step::Send => {
+                tables
+                    .requests
+                    .send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
+                if self.send_checks(&vips, interfaces) {
+                    self.step = Step::Dump;
+                    STEP
+                } else {
+                    LEASE_RENEWAL
+                }
+            }
+            Step::Dump => {
+                self.step = Step::Read(
+                    spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)),
+                );
+                STEP
+            }
+            // The kernel answers in the order of the requests.
+            Step::Read([ipv4, ipv6]) => match ipv6.take() {
+                None => STEP,
+                Some(last) => {
+                    let replies = ipv4.take().into_iter().chain([last]);
+                    let parts: Vec<_> = replies.filter_map(Result::ok).flatten().collect();
+                    let reached = parts.iter().flat_map(|part| keys(part)).collect();
+                    for (vip, check) in &mut self.checks {
+                        if let Some(is_reached) = check.end_round(&reached) {
+                            reporter.add(&Report::Vip(*vip, VipReport::Reached(is_reached)));
+                        }
+                    }
+                    self.step = Step::Send;
+                    LEASE_RENEWAL.saturating_sub(STEP * 2)
+                }
+            },
+        };
+        self.step_at = now() + pause;
+    }
+
+    /// Replaces the rules if their content has changed.
+    fn install(&mut self, vips: &[&AttachedVip], interfaces: &Interfaces, tables: &mut Tables) {
+        let vips = vips.iter().filter_map(|vip| {
             let link = &interfaces.all[vip.interface].open.as_ref()?.link;
             Some(SpreadVip {
                 shares: Shares {
-                    holder: None,
-                    ..checks.get(&vip.config.id)?.shares.clone()
+                    peer: None,
+                    ..self.checks.get(&vip.config.id)?.shares.clone()
                 },
                 addresses: vip.config.addresses.clone(),
                 interface: Link {
@@ -116,76 +173,57 @@ impl Spreading {
         });
         let vips: Vec<SpreadVip> = vips.collect();
         if vips != self.installed {
+            let name = tables.name(Part::Spreading);
             let table = (!vips.is_empty())
                 .then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
             // The new table has forgotten the replies.
-            for check in checks.values_mut() {
-                check.is_sent = false;
+            for check in self.checks.values_mut() {
+                check.sent_from.clear();
             }
         }
-        if self.installed.is_empty() || now() < self.step_at {
-            return;
-        }
-        let checked = interfaces
-            .vips
-            .iter()
-            .filter_map(|vip| Some((vip, *vip.config.addresses.first()?)));
-        self.step_at = now() + STEP;
-        match &mut self.step {
-            Step::Send => {
-                tables
-                    .requests
-                    .send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
-                for (vip, address) in checked {
-                    let Some(check) = checks.get_mut(&vip.config.id) else {
-                        continue;
-                    };
-                    let target = check
-                        .shares
-                        .holder
-                        .zip(interfaces.all[vip.interface].open.as_ref());
-                    check.is_sent = target.is_some();
-                    for (holder, open) in std::iter::repeat_n(target, DATAGRAMS).flatten() {
-                        // A datagram that can't be sent has no answer either.
-                        let _ = open.neighbours.send_spread_check(address, holder);
-                    }
-                }
-                self.step = Step::Dump;
-            }
-            Step::Dump => {
-                self.step = Step::Read(
-                    spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)),
-                );
-            }
-            Step::Read([ipv4, ipv6]) => {
-                // The kernel answers in the order of the requests.
-                let Some(last) = ipv6.take() else { return };
-                let replies = ipv4.take().into_iter().chain([last]);
-                let parts: Vec<_> = replies.filter_map(Result::ok).flatten().collect();
-                let reached: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
-                for (vip, address) in checked {
-                    let check = checks.get_mut(&vip.config.id);
-                    if let Some(is_reached) =
-                        check.and_then(|check| check.end_round(reached.contains(&*octets(address))))
-                    {
-                        reporter.add(&Report::Vip(vip.config.id, VipReport::Reached(is_reached)));
-                    }
-                }
-                self.step = Step::Send;
-                self.step_at = now() + LEASE_RENEWAL.saturating_sub(STEP * 2);
+    }
+
+    /// Sends the datagrams of a round, and returns whether there were any. VIPs with the same
+    /// interface and peer share one check for each IP version.
+    fn send_checks(&mut self, vips: &[&AttachedVip], interfaces: &Interfaces) -> bool {
+        let mut sources = BTreeMap::new();
+        for vip in vips {
+            let Some(check) = self.checks.get_mut(&vip.config.id) else {
+                continue;
+            };
+            let Some((peer, open)) = check
+                .shares
+                .peer
+                .zip(interfaces.all[vip.interface].open.as_ref())
+            else {
+                continue;
+            };
+            for address in &vip.config.addresses {
+                let source = sources
+                    .entry((vip.interface, peer, address.is_ipv4()))
+                    .or_insert_with(|| {
+                        for _ in 0..DATAGRAMS {
+                            // A datagram that can't be sent has no answer either.
+                            let _ = open.neighbours.send_spread_check(*address, peer);
+                        }
+                        *address
+                    });
+                check.sent_from.push(*source);
             }
         }
+        !sources.is_empty()
     }
 }
 
 impl Check {
-    /// Returns the result if it has changed.
-    fn end_round(&mut self, is_answered: bool) -> Option<bool> {
-        if !std::mem::take(&mut self.is_sent) {
-            return None;
-        }
+    /// Returns the result if it has changed. `reached` has the addresses that got a reply.
+    fn end_round(&mut self, reached: &BTreeSet<&[u8]>) -> Option<bool> {
+        let sources = std::mem::take(&mut self.sent_from).into_iter();
+        let is_answered = sources
+            .map(|source| reached.contains(&*octets(source)))
+            .min()?;
         self.misses = if is_answered {
             0
         } else {

@@ -76,11 +76,7 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
         leases: Leases::new(&config, reporter.clone()),
-        spreading: Spreading::new(
-            config.spread_ports,
-            config.timing.rule_lifetime(),
-            &mut tables,
-        ),
+        spreading: Spreading::new(&config, &mut tables),
         tables,
         tunnel,
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
@@ -94,10 +90,11 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         has_ended: false,
     };
     process.carry_out_actions().await;
+    process.firewall.move_rules.start_trial();
     if !inherits_holds && !process.has_ended {
         process
-            .firewall
-            .try_move_rules(process.guard.vips(), &process.interfaces)
+            .reporter
+            .wait_for(process.firewall.move_rules.finish())
             .await;
     }
     process.run(changes).await

@@ -9,7 +9,7 @@ use rustix::net::netlink::NETFILTER;
 use super::reporter::Reporter;
 use crate::guard::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
-use chinthe_core::guard::{Part, Report};
+use chinthe_core::guard::Part;
 
 /// One table for each part. No method waits for the kernel, except [`remove`](Self::remove).
 pub(super) struct Tables {
@@ -33,7 +33,7 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
         Part::SharedPorts | Part::Routes => (Family::Inet, "ports", "shared ports"),
         Part::Tunnel | Part::TunnelRules => (Family::Inet, "tunnel", "the tunnel"),
         Part::OwnPackets => (Family::Inet, "messages", "the messages between the nodes"),
-        Part::Spreading => (Family::Netdev, "spread", "spreading"),
+        Part::Spreading | Part::Ring => (Family::Netdev, "spread", "passing packets on"),
     }
 }
 
@@ -77,10 +77,8 @@ impl Tables {
             // Most hosts don't need the rules for own packets, and a kernel without `nf_tables` has
             // no fence either.
             if table.content.is_some() && (*part != Part::OwnPackets || self.changes.is_some()) {
-                let reason = reply
-                    .err()
-                    .map(|error| format!("the rules for {}: {error}", describe(*part).2));
-                self.reporter.add(&Report::Rejected(*part, reason));
+                self.reporter
+                    .rejected(*part, describe(*part).2, reply.err());
             }
         }
         let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else {

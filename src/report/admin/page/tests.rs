@@ -211,7 +211,7 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         node: node.into(),
         effective_priority: 100,
         eligible,
-        explanation: None,
+        ..Candidate::default()
     };
     status.vips[0].candidates.extend([
         candidate("ha2", true),
@@ -279,7 +279,7 @@ fn the_page_of_a_large_cluster_counts_health_views_and_stays_small() {
             node: member.name.clone(),
             effective_priority: 100,
             eligible: true,
-            explanation: None,
+            ..Candidate::default()
         })
         .collect();
     status.members = members;
