@@ -126,16 +126,16 @@ Examples:
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
 A backend: open connections and health checks continue.
-A node: other nodes take over its VIPs, and the command returns when they have. Open connections continue on the drained \
-node until they end, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
+A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
+continue on the drained node: those of services and at `local_ports`, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
 Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drained.
 
 Examples:
   chinthe drain myweb/web1 --for 30m
-  chinthe drain --node ha1")]
-    Drain(StateArguments),
+  chinthe drain --node ha1 --wait")]
+    Drain(DrainArguments),
     /// Like drain, and stop the health checks of the backend
     #[command(after_help = "\
 A backend: open connections continue.
@@ -146,7 +146,7 @@ A node: the same as `chinthe drain --node`.
 Examples:
   chinthe maint myweb/web1 --for 30m
   chinthe maint --node ha1")]
-    Maint(StateArguments),
+    Maint(DrainArguments),
     /// End drain or maint
     #[command(after_help = "\
 For a node, the command returns when the node can hold VIPs again and has those that return to it.
@@ -436,6 +436,15 @@ pub(super) struct StateArguments {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct DrainArguments {
+    #[command(flatten)]
+    pub(super) state: StateArguments,
+    /// Return only when the node's open connections have ended
+    #[arg(long, conflicts_with = "backend")]
+    pub(super) wait: bool,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct WeightArguments {
     /// One backend, or `*/BACKEND` for the backends of this name in all services
     #[arg(value_name = "SERVICE/BACKEND")]
@@ -566,8 +575,8 @@ mod tests {
         let Ok(Command::Drain(drain)) = parse("chinthe drain myweb/web1 --for 30m") else {
             panic!("a valid command")
         };
-        assert_eq!(drain.backend.as_deref(), Some("myweb/web1"));
-        assert_eq!(drain.common.duration.as_deref(), Some("30m"));
+        assert_eq!(drain.state.backend.as_deref(), Some("myweb/web1"));
+        assert_eq!(drain.state.common.duration.as_deref(), Some("30m"));
         assert!(parse("chinthe maint --node ha1 --admin http://ha2:7781 --token-file t").is_ok());
         assert_eq!(
             parse("chinthe ready").err(),

@@ -1,9 +1,11 @@
 //! `chinthe drain`, `maint`, `ready`, `weight` and `move`: set operator overrides.
 
 use super::admin_target;
-use super::arguments::{MoveArguments, OverrideArguments, StateArguments, WeightArguments};
+use super::arguments::{
+    DrainArguments, MoveArguments, OverrideArguments, StateArguments, WeightArguments,
+};
 use super::output::print;
-use super::vip_move::Goal;
+use super::vip_move::{Goal, report_connections};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
@@ -13,6 +15,16 @@ use chinthe_report::admin::{
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
+
+/// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
+pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
+    set_state(state, &arguments.state)?;
+    let Some(node) = &arguments.state.node else {
+        return Ok(());
+    };
+    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
+    report_connections(&target, node, arguments.wait)
+}
 
 pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<(), ErrorReport> {
     let target = match (&arguments.backend, &arguments.node) {

@@ -128,6 +128,63 @@ impl Goal {
     }
 }
 
+/// Prints how many connections remain on a drained node. With `waits`, returns when they have ended.
+pub(super) fn report_connections(
+    target: &Target,
+    node: &str,
+    waits: bool,
+) -> Result<(), ErrorReport> {
+    let began = Instant::now();
+    let mut answered_at = began;
+    let mut printed = None;
+    loop {
+        match admin::fetch_status(target) {
+            Ok((_, status)) => {
+                answered_at = Instant::now();
+                let roles: Vec<&Candidate> = status
+                    .vips
+                    .iter()
+                    .filter_map(|vip| candidate(vip, node))
+                    .collect();
+                if roles.iter().any(|role| role.eligible) {
+                    let message = format!("`{node}` is no longer drained");
+                    return Err(Failure::new(
+                        message,
+                        "`chinthe events` shows what has ended the drain",
+                    )
+                    .into());
+                }
+                let draining: Vec<_> = roles.iter().filter(|role| role.in_ring).collect();
+                let count: Option<u64> = draining
+                    .iter()
+                    .map(|role| role.draining_connections.map(u64::from))
+                    .sum();
+                let is_last = draining.is_empty() || !waits;
+                match count {
+                    Some(count) if printed.is_none() || is_last && printed != Some(count) => {
+                        print(&format!("open connections on {node}: {count}\n"))?;
+                        printed = Some(count);
+                    }
+                    None if printed.is_none() && began.elapsed() >= ANSWER_TIMEOUT => {
+                        let message = format!("`{node}` has not counted its connections");
+                        return Err(
+                            Failure::new(message, "see `chinthe status` on that node").into()
+                        );
+                    }
+                    _ => {}
+                }
+                if is_last && count.is_some() {
+                    return Ok(());
+                }
+            }
+            Err(error) if answered_at.elapsed() >= ANSWER_TIMEOUT => return Err(error.into()),
+            // A node can be without an answer for a moment, for example during an upgrade.
+            Err(_) => {}
+        }
+        std::thread::park_timeout((began.elapsed() / 10).clamp(PAUSES.0, PAUSES.1));
+    }
+}
+
 fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     let name = &vip.name;
     // While the node is a candidate, it has not received the override.
@@ -272,6 +329,7 @@ mod tests {
                     takes_over: true,
                     ..Explanation::default()
                 }),
+                ..Candidate::default()
             });
             Vip {
                 name: format!("v{number}"),

@@ -56,7 +56,10 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
     let ha3 = scene.node("ha3")?;
     assert_eq!(
         say(ha3, &["drain", "--node", "ha3"])?,
-        (Some(0), "node ha3: drain\n".into())
+        (
+            Some(0),
+            "node ha3: drain\nopen connections on ha3: 0\n".into()
+        )
     );
     for (words, holder) in [
         (&["move", "vi_1", "ha2", "--for", "1h"][..], "ha2"),
@@ -67,7 +70,7 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
     ] {
         let (status, printed) = say(ha3, words)?;
         assert!(
-            status == Some(0) && printed.ends_with(&format!("\n{holder} now holds vi_1\n")),
+            status == Some(0) && printed.contains(&format!("\n{holder} now holds vi_1\n")),
             "{words:?}: {printed}"
         );
         assert!(
