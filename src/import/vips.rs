@@ -235,10 +235,11 @@ impl<'a> VipMerger<'a> {
                 self.reports[index].left_out(tracked.line, text);
             }
             let weight = tracked.weight.unwrap_or(script.weight);
-            let (key, names) = if self.needs_haproxy(script) && !self.services.is_empty() {
+            let (key, names) = if self.is_about(script, "haproxy") && !self.services.is_empty() {
                 self.report_replacement(index, script);
                 ("service", self.services.clone())
             } else {
+                self.suggest_local_ports(index, script);
                 ("check", vec![self.add_check(index, script)])
             };
             for name in names {
@@ -253,9 +254,9 @@ impl<'a> VipMerger<'a> {
         track
     }
 
-    /// Whether a script has to do with haproxy, which chinthe replaces. Its name counts if its file
-    /// is not on this machine.
-    fn needs_haproxy(&self, script: &Script) -> bool {
+    /// Whether a script has to do with a `program`. Its name counts if its file is not on this
+    /// machine.
+    fn is_about(&self, script: &Script, program: &str) -> bool {
         let text = match (&script.watched, script.command.first()) {
             (Some(("process", name)), _) => name.clone(),
             (Some(_), _) | (None, None) => return false,
@@ -266,7 +267,19 @@ impl<'a> VipMerger<'a> {
             }
             (None, Some(_)) => code_of(&script.command, self.host),
         };
-        text.to_ascii_lowercase().contains("haproxy")
+        text.to_ascii_lowercase().contains(program)
+    }
+
+    /// Only the operator knows whether a proxy that stays may serve on two nodes, and at which ports.
+    fn suggest_local_ports(&mut self, index: usize, script: &Script) {
+        let mut proxies = ["haproxy", "nginx"].into_iter();
+        if let Some(program) = proxies.find(|program| self.is_about(script, program)) {
+            let text = format!(
+                "script {}: a move resets the connections of {program}; to let them continue, add its ports to the VIP, such as `local_ports = [80, 443]`",
+                script.name
+            );
+            self.reports[index].note(script.line, text);
+        }
     }
 
     fn report_replacement(&mut self, index: usize, script: &Script) {
