@@ -76,6 +76,8 @@ fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),
     }));
+    let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
+    ports.extend(local_ports.map(|port| ("tcp", *port)));
     ports.extend(
         config
             .admin

@@ -101,6 +101,8 @@ def chinthe_openings(text, nodes, clients, scrapers, backend_ports=(), routers=(
         for host, port in map(split_port, service["listen"]):
             if service.get("enabled", True) and not is_loopback(host):
                 ports.append((service.get("protocol", "tcp"), port, clients))
+    for vip in config.get("vip", []):
+        ports.extend(("tcp", str(port), clients) for port in vip.get("local_ports", []))
 
     openings = {(protocol, port, source, "") for protocol, port, sources in ports for source in sources}
     openings.add(("udp", BEACON_PORT, "", BEACON_GROUP))
