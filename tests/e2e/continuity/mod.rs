@@ -4,6 +4,7 @@
 mod active_all;
 mod draining;
 mod forward_modes;
+mod hosts;
 mod kernel_forwarding;
 mod local_programs;
 mod real_programs;
@@ -15,6 +16,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     draining::TESTS,
     kernel_forwarding::TESTS,
     forward_modes::TESTS,
+    hosts::TESTS,
     local_programs::TESTS,
     real_programs::TESTS,
 ];

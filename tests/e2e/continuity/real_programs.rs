@@ -1,31 +1,30 @@
-//! Open connections of nginx and `PostgreSQL` on a VIP without a service, with chinthe and with
-//! keepalived. `tests/README.md` has the results.
+//! Real programs on a VIP without a service: nginx, which may serve on two nodes, and the message
+//! broker Mosquitto, which may not.
 
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP};
-use crate::support::servers::{as_postgres, postgres_programs, run};
+use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, holder};
+use crate::support::servers::run;
 
-pub(super) const TESTS: &[Test] =
-    &[
-        test_fn!(connections_of_nginx_and_postgres_continue_beside_keepalived)
-            .heavy()
-            .within(Duration::from_secs(400)),
-    ];
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(connections_of_nginx_at_a_local_port_continue)
+        .rewrites_packets()
+        .heavy(),
+    test_fn!(a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_files)
+        .long(),
+];
 
 const CONFIG: &str = "
 [cluster]
@@ -39,21 +38,24 @@ name = 'vi_1'
 address = '192.168.56.69'
 interface = 'eth1'
 priority = { ha1 = 101, ha2 = 100 }
+local_ports = [80]
 ";
 
-/// With keepalived's default interval of one second.
+/// The file of a node for `import`.
 const KEEPALIVED: &str = "
 vrrp_instance vi_1 {
     interface eth1
     virtual_router_id 69
     priority PRIORITY
+    unicast_src_ip ADDRESS
     virtual_ipaddress {
         192.168.56.69
     }
 }
 ";
 
-/// nginx listens on the VIP, and `PostgreSQL` on all addresses.
+const MOSQUITTO: &str = "user root\nlistener 1883\nallow_anonymous true\n";
+/// nginx listens on the VIP.
 const NGINX: &str = "
 user root;
 daemon off;
@@ -84,32 +86,18 @@ const PAUSE: Duration = Duration::from_millis(1500);
 enum Kind {
     Download,
     Requests,
-    Queries,
 }
 
 /// The kinds of connections, each with their number.
-const CONNECTIONS: [(Kind, usize); 3] = [
-    (Kind::Download, 50),
-    (Kind::Requests, 50),
-    (Kind::Queries, 100),
-];
+const CONNECTIONS: [(Kind, usize); 2] = [(Kind::Download, 100), (Kind::Requests, 100)];
 
 impl Kind {
     fn connect(self) -> io::Result<TcpStream> {
-        let mut stream =
-            TcpStream::connect((VIP, if let Self::Queries = self { 5432 } else { 80 }))?;
+        let mut stream = TcpStream::connect((VIP, 80))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         match self {
             Self::Download => exchange(&mut stream, b"GET /large HTTP/1.0\r\n\r\n", b"\0")?,
             Self::Requests => self.advance(&mut stream)?,
-            // The message StartupMessage of protocol 3.0.
-            Self::Queries => {
-                exchange(
-                    &mut stream,
-                    b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0",
-                    READY_FOR_QUERY,
-                )?;
-            }
         }
         Ok(stream)
     }
@@ -123,7 +111,6 @@ impl Kind {
                 b"GET /short HTTP/1.1\r\nHost: vip\r\n\r\n",
                 b"the end",
             ),
-            Self::Queries => exchange(stream, b"Q\0\0\0\x0dSELECT 1\0", READY_FOR_QUERY),
         }
     }
 
@@ -138,8 +125,6 @@ impl Kind {
             .and_then(|()| self.advance(&mut stream))
     }
 }
-
-const READY_FOR_QUERY: &[u8] = b"Z\0\0\0\x05I";
 
 /// Sends a request, and reads until the data end with `end`.
 fn exchange(stream: &mut TcpStream, request: &[u8], end: &[u8]) -> io::Result<()> {
@@ -199,106 +184,30 @@ fn count_lost(
     Ok(errors.len())
 }
 
-fn start_servers(lab: &Lab, node: &Node) -> Outcome {
+fn start_nginx(lab: &Lab, node: &Node) -> Outcome {
     let machine = node.machine();
-    let folder = node.machine().run_folder();
-    host::prepare(node)?;
-    host::open(
-        node,
-        &["tcp dport { 80, 5432 }".into(), "meta l4proto 112".into()],
-    )?;
     host::set(machine, "ipv4/ip_nonlocal_bind", "1")?;
-    fs::write(folder.join("nginx.conf"), NGINX)?;
-    File::create(folder.join("large"))?.set_len(1 << 30)?;
-    let log = |program: &str| lab.logs().join(format!("{}-{program}.log", node.name()));
-    run(
-        machine
-            .command("nginx")
-            .args("-p /run/chinthe -c nginx.conf -e stderr".split(' ')),
-        &log("nginx"),
-    )?;
-
-    let data = folder.join("postgres");
-    let programs = postgres_programs().ok_or("no PostgreSQL")?;
-    fs::create_dir(&data)?;
-    Command::new("chown").arg("postgres").arg(&data).succeed()?;
-    let postgres = |name: &str| {
-        let mut command = as_postgres(machine, &programs.join(name));
-        command.current_dir(&data).env("PGDATA", &data);
-        command
-    };
-    postgres("initdb")
-        .args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust"])
-        .succeed()?;
-    fs::write(data.join("pg_hba.conf"), "host all all all trust\n")?;
-    let settings = "listen_addresses = '*'\nunix_socket_directories = ''\nmax_connections = 500\nshared_buffers = 4MB\n";
-    fs::write(data.join("postgresql.conf"), settings)?;
-    run(&mut postgres("postgres"), &log("postgres"))?;
-    let is_ready = || {
-        postgres("pg_isready")
-            .args(["-h", "127.0.0.1"])
-            .succeed()
-            .is_ok()
-    };
-    Ok(lab.wait_for("PostgreSQL", PATIENCE, is_ready)?)
+    fs::write(machine.run_folder().join("nginx.conf"), NGINX)?;
+    File::create(machine.run_folder().join("large"))?.set_len(1 << 30)?;
+    let arguments = "-p /run/chinthe -c nginx.conf -e stderr".split(' ');
+    let log = lab.logs().join(format!("{}-nginx.log", node.name()));
+    run(machine.command("nginx").args(arguments), &log).map(drop)
 }
 
-fn start_keepalived(lab: &Lab, node: &Node, priority: &str) -> Result<Child, Box<dyn Error>> {
-    let file = |name: &str| node.machine().run_folder().join(name);
-    fs::write(
-        file("keepalived.conf"),
-        KEEPALIVED.replace("PRIORITY", priority),
-    )?;
-    let mut keepalived = node.machine().command("keepalived");
-    keepalived
-        .args(["--dont-fork", "--log-console", "--vrrp", "--use-file"])
-        .arg(file("keepalived.conf"));
-    keepalived
-        .arg("--pid")
-        .arg(file("keepalived.pid"))
-        .arg("--vrrp_pid")
-        .arg(file("vrrp.pid"));
-    run(
-        &mut keepalived,
-        &lab.logs().join(format!("{}-keepalived.log", node.name())),
-    )
-}
-
-fn stop(keepalived: &mut Child) -> Outcome {
-    kill_process(Pid::from_child(keepalived), Signal::TERM)?;
-    Ok(keepalived.wait().map(drop)?)
-}
-
-fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox) -> Outcome {
-    let needs = [
-        ("nginx", "nginx"),
-        ("keepalived", "keepalived"),
-        ("pg_ctlcluster", "postgresql"),
-    ];
-    if !needs
-        .iter()
-        .all(|(program, package)| is_installed(program, package))
-    {
+fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
+    if !is_installed("nginx", "nginx") {
         return Ok(());
     }
-    if sandbox.user_namespace() {
-        println!("skipped: PostgreSQL needs a second user, which only root can provide");
-        return Ok(());
-    }
-    Command::new("mount")
-        .args(["--options-mode=ignore", "-o", "remount,size=1g", "/run"])
-        .succeed()?;
     install(CHINTHE)?;
     let builder = scene::post(sandbox)
         .program(INSTALLED)
         .config(ConfigSource::Text(CONFIG.into()));
     let lab = &builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
-    let ha2 = lab.node("ha2")?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     lab.nodes()
         .iter()
-        .try_for_each(|node| start_servers(lab, node))?;
+        .try_for_each(|node| start_nginx(lab, node))?;
     let await_holder = |name: &str| -> Outcome {
         let since = Instant::now();
         let answers = || {
@@ -313,52 +222,86 @@ fn connections_of_nginx_and_postgres_continue_beside_keepalived(sandbox: Sandbox
         ha1.machine().cut_off(false)?;
         await_holder("ha1")
     };
-
     lab.nodes().iter().try_for_each(Node::start)?;
     lab.wait_for("both nodes", PATIENCE, || {
         lab.nodes().iter().all(scene::is_ready)
     })?;
     await_holder("ha1")?;
-    let tell_and_await = |words: &[&str], name| {
-        tell(lab, words)
-            .map_err(Into::into)
-            .and_then(|()| await_holder(name))
+    let tell_and_await = |words: &[&str], name| -> Outcome {
+        tell(lab, words)?;
+        await_holder(name)
     };
     let lost = [
-        count_lost(lab, "chinthe, drain", || {
+        count_lost(lab, "drain", || {
             tell_and_await(&["drain", "--node", "ha1"], "ha2")
         })?,
-        count_lost(lab, "chinthe, failback", || {
+        count_lost(lab, "failback", || {
             tell_and_await(&["ready", "--node", "ha1"], "ha1")
         })?,
-        count_lost(lab, "chinthe, upgrade", || {
-            tell_and_await(&["upgrade"], "ha1")
-        })?,
-        count_lost(lab, "chinthe, pause", pause)?,
+        count_lost(lab, "upgrade", || tell_and_await(&["upgrade"], "ha1"))?,
+        count_lost(lab, "pause", pause)?,
     ];
-    for node in [ha2, ha1] {
-        node.terminate()?;
-        node.wait_exit(2 * PATIENCE)?;
-    }
-
-    // keepalived is drained by a stop, and upgraded by a restart.
-    let mut first = start_keepalived(lab, ha1, "101")?;
-    await_holder("ha1")?;
-    let mut second = start_keepalived(lab, ha2, "100")?;
-    let fail_back = |first: &mut Child| {
-        *first = start_keepalived(lab, ha1, "101")?;
-        await_holder("ha1")
-    };
-    count_lost(lab, "keepalived, pause", pause)?;
-    let lost_at_drain = count_lost(lab, "keepalived, drain", || {
-        stop(&mut first).and_then(|()| await_holder("ha2"))
-    })?;
-    count_lost(lab, "keepalived, failback", || fail_back(&mut first))?;
-    count_lost(lab, "keepalived, upgrade", || {
-        stop(&mut first).and_then(|()| fail_back(&mut first))
-    })?;
-    stop(&mut first).and(stop(&mut second))?;
-    assert!(lost_at_drain > 0, "the test notices no lost connection");
     assert_eq!(lost, [0; 4]);
+    Ok(())
+}
+
+fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_files(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("mosquitto", "mosquitto")
+        || !is_installed("mosquitto_sub", "mosquitto-clients")
+    {
+        return Ok(());
+    }
+    let files = [
+        ("ha1", "101", "192.168.56.21"),
+        ("ha2", "100", "192.168.56.22"),
+    ]
+    .map(|(name, priority, address)| {
+        let text = KEEPALIVED
+            .replace("PRIORITY", priority)
+            .replace("ADDRESS", address);
+        (format!("{name}.conf"), text)
+    });
+    let imported = chinthe_import::import(&files, &[], "")?;
+    let builder = scene::post(sandbox).config(ConfigSource::Text(imported.toml));
+    let lab = builder.without_daemons().start()?;
+    for node in lab.nodes() {
+        let file = node.machine().run_folder().join("mosquitto.conf");
+        fs::write(&file, MOSQUITTO)?;
+        host::open(node, &["tcp dport 1883".into()])?;
+        let log = lab.logs().join(format!("{}-mosquitto.log", node.name()));
+        run(
+            node.machine().command("mosquitto").arg("-c").arg(file),
+            &log,
+        )?;
+    }
+    let client = lab.machine("client")?;
+    let mqtt = |program: &str| {
+        let mut command = client.command(program);
+        command.args(["-h", &VIP.to_string(), "-t", "news"]);
+        command
+    };
+    let received = lab.logs().join("subscriber.log");
+    let mut subscriber = None;
+    for name in ["ha2", "ha1"] {
+        let node = lab.node(name)?;
+        node.start()?;
+        lab.wait_for(&format!("{name} to hold the VIP"), PATIENCE, || {
+            holder(node).as_deref() == Some(name)
+        })?;
+        if subscriber.is_none() {
+            subscriber = Some(run(&mut mqtt("mosquitto_sub"), &received)?);
+        }
+        // Its keepalive of a minute would come too late.
+        lab.wait_for(
+            &format!("the subscriber to get a message through {name}"),
+            PATIENCE,
+            || {
+                mqtt("mosquitto_pub").args(["-m", name]).succeed().is_ok()
+                    && fs::read_to_string(&received).is_ok_and(|messages| messages.contains(name))
+            },
+        )?;
+    }
     Ok(())
 }

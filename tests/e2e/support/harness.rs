@@ -32,6 +32,7 @@ pub(crate) use test_fn;
 
 /// A test, and how the harness runs it.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Test {
     /// The path of the test's function, with the name of this crate.
     path: &'static str,
@@ -40,6 +41,7 @@ pub(crate) struct Test {
     alone: bool,
     is_long: bool,
     rewrites_packets: bool,
+    is_in_user_namespace: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -67,6 +69,7 @@ impl Test {
             alone: false,
             is_long: false,
             rewrites_packets: false,
+            is_in_user_namespace: false,
         }
     }
 
@@ -95,6 +98,14 @@ impl Test {
         Self {
             alone: true,
             ..self.long()
+        }
+    }
+
+    /// Runs the test like an unprivileged container, also for root.
+    pub(crate) const fn in_user_namespace(self) -> Self {
+        Self {
+            is_in_user_namespace: true,
+            ..self
         }
     }
 
@@ -284,6 +295,10 @@ fn check_sandboxes() -> Result<String, String> {
 fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
     let (reader, writer) = io::pipe().map_err(|e| e.to_string())?;
     let mut command = Command::new(own_program());
+    if test.is_in_user_namespace {
+        command = Command::new("unshare");
+        command.arg("--map-root-user").arg(own_program());
+    }
     command.args([RUN_ONE, test.name()]).stdin(Stdio::null());
     if shows_output {
         drop(writer);
