@@ -82,6 +82,8 @@ pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),
     }));
+    let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
+    ports.extend(local_ports.map(|port| ("tcp", *port)));
     ports.extend(
         config
             .admin
@@ -112,7 +114,14 @@ pub(super) fn was_needed(status: &Status, protocol: &str, port: u16) -> bool {
         .filter(|service| !service.is_forwarded);
     let mut listen = proxied.flat_map(|service| &service.listen);
     let is_of_cluster = [chinthe_peers::PORT, beacon::PORT, tunnel::PORT].contains(&port);
-    is_of_cluster || listen.any(|known| known.protocol == protocol && known.ports.contains(&port))
+    let is_local = protocol == "tcp"
+        && status
+            .vips
+            .iter()
+            .any(|vip| vip.local_ports.contains(&port));
+    is_of_cluster
+        || is_local
+        || listen.any(|known| known.protocol == protocol && known.ports.contains(&port))
 }
 
 impl Firewall {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::setup::instance::Instance;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::{
-    ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts,
-    VipAddress,
+    ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort,
+    SpreadPorts, VipAddress,
 };
 use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
@@ -180,7 +180,7 @@ impl GuardSupervisor {
 
     /// Passes on how the new connections of a VIP are spread.
     pub(super) fn set_shares(&mut self, vip: &VipInstance) {
-        self.order(&Order::SetShares(vip.id(), vip.shares().cloned()));
+        self.order(&Order::SetShares(vip.id(), vip.shares().clone()));
     }
 
     /// Seals and opens messages with other secrets from now on. The first one seals.
@@ -285,10 +285,7 @@ impl GuardSupervisor {
                     self.former_addresses.clear();
                     self.former_routes.clear();
                 }
-                core.vips()
-                    .iter()
-                    .filter(|vip| vip.shares().is_some())
-                    .for_each(|vip| self.set_shares(vip));
+                core.vips().iter().for_each(|vip| self.set_shares(vip));
             }
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
@@ -334,6 +331,10 @@ impl GuardSupervisor {
                     .record(&address, &interface, removed);
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
+            // The log of the start has the kernel's missing features.
+            Report::Rejected(part @ (Part::Ring | Part::Spreading), Some(reason)) => {
+                self.rejected.insert(part, reason);
+            }
             Report::Rejected(part, Some(reason)) => {
                 Event::GuardTrouble {
                     error: &format!("the kernel refuses {reason}"),
@@ -437,13 +438,28 @@ impl GuardSupervisor {
         self.former_routes.extend(former.map(|(_, route)| route));
     }
 
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.rejected
+    pub(super) fn problems(&self, core: &Core) -> impl Iterator<Item = Problem> {
+        let refusal = [Part::Ring, Part::Spreading]
             .iter()
-            .map(|(part, error)| Problem::KernelRefuses {
-                part: *part,
-                error: error.clone(),
-            })
+            .find_map(|part| self.rejected.get(part));
+        let without_draining = core.vips().iter().find(|vip| vip.cannot_drain());
+        let no_draining = without_draining.map(|vip| Problem::DrainingUnavailable {
+            vip: vip.name().into(),
+            refusal: refusal.cloned(),
+        });
+        // The note about draining covers the rules that only draining needs.
+        let spreads = self.vips.iter().any(|vip| vip.is_all_active);
+        let is_needed =
+            move |part: Part| part != Part::Ring && (spreads || part != Part::Spreading);
+        let refused = self
+            .rejected
+            .iter()
+            .filter(move |(part, _)| is_needed(**part));
+        let refusals = refused.map(|(part, error)| Problem::KernelRefuses {
+            part: *part,
+            error: error.clone(),
+        });
+        refusals.chain(no_draining)
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
@@ -540,6 +556,8 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
             is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
             interface,
             is_routed: vip.announce == Announce::Route,
+            is_all_active: vip.active == Active::All,
+            local_ports: vip.local_ports.clone(),
             inherited: Inherited::default(),
         });
     vips.collect()

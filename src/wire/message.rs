@@ -94,6 +94,7 @@ struct Entry {
     /// The number of a [`Reason`], as in `objection`.
     restraint: Option<u8>,
     objection: Option<(MemberId, u8, u16)>,
+    draining_connections: Option<u32>,
 }
 
 impl Entry {
@@ -130,6 +131,7 @@ impl Entry {
                 .backends_reached_ago
                 .and_then(|age| age.as_micros().try_into().ok()),
             neighbour: vip.neighbour,
+            draining_connections: vip.draining_connections,
             path: vip.path,
             path_failure: vip.path_failure,
             obstacle: vip.obstacle.map(|cause| cause as u8),
@@ -184,6 +186,7 @@ impl Entry {
                 .backends_reached_microseconds_ago
                 .map(|age| Duration::from_micros(age.into())),
             neighbour: self.neighbour,
+            draining_connections: self.draining_connections,
             reaches_gateway: has_gateway.then_some(gateway_answers),
             path: self.path,
             path_failure: self.path_failure,
@@ -270,6 +273,7 @@ mod tests {
                 backends_reached_ago: Some(Duration::from_millis(7)),
                 neighbour: Some("2001:db8::7".parse().expect("an address")),
                 in_ring: true,
+                draining_connections: Some(70_000),
                 serves: true,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
@@ -323,6 +327,7 @@ mod tests {
                     backends_reached_ago: None,
                     neighbour: None,
                     in_ring: false,
+                    draining_connections: None,
                     serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,

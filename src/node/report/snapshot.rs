@@ -403,6 +403,7 @@ impl Snapshot {
                 .map(|id| (self.member_name(*id), percent))
                 .collect(),
             address_present: facts.is_present,
+            local_ports: vip.local_ports.iter().copied().collect(),
             tracks: self.tracks(vip),
         })
     }

@@ -267,6 +267,9 @@ pub struct Vip {
     /// Whether the kernel has all of its addresses on this node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub address_present: bool,
+    /// The TCP ports of local programs whose connections continue through a move.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_ports: Vec<u16>,
     /// What the VIP tracks, with the effect on this node's priority.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tracks: Vec<Track>,
@@ -328,7 +331,7 @@ pub enum Fence {
 }
 
 /// A member that is configured for a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidate {
     /// The name of the candidate.
     pub node: String,
@@ -336,6 +339,12 @@ pub struct Candidate {
     pub effective_priority: u8,
     /// Whether the candidate can hold the VIP now.
     pub eligible: bool,
+    /// Whether clients may be connected through the candidate although it doesn't hold the VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_ring: bool,
+    /// Its open connections from before a move; absent until they are counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining_connections: Option<u32>,
     /// What its role and its priority follow from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,

@@ -14,6 +14,8 @@ use chinthe_core::guard::Part;
 /// Why a command can fail although it works in a shell.
 const RESTRICTIONS: &str = "commands run without privileges, and with the restrictions of the systemd unit (`systemctl cat chinthe`)";
 
+const RING_NEEDS: &str = "the rules need the modules nft_fwd_netdev, nft_socket, nft_tproxy and nft_dup_ipv4, outside of a user namespace";
+
 /// A problem as page, `chinthe status` and JSON have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProblemText {
@@ -361,8 +363,9 @@ impl Problem {
                         "it needs the module nft_tproxy; `share_port = false` works without it"
                     }
                     Part::Spreading => {
-                        "it needs the modules nft_fwd_netdev and nft_hash; `active = \"holder\"` works without them"
+                        "it needs the modules nft_fwd_netdev and nft_hash, outside of a user namespace; `active = \"holder\"` works without them"
                     }
+                    Part::Ring => RING_NEEDS,
                     Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
                     Part::OwnPackets => {
                         "it needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT"
@@ -406,10 +409,24 @@ impl Problem {
                 "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
                  `chinthe_driver_lateness_seconds` has the times",
             ),
+            Self::DrainingUnavailable { vip, refusal } => {
+                let (cause, hint) = match refusal {
+                    Some(reason) => (format!("its kernel refuses {reason}"), RING_NEEDS),
+                    None => (
+                        "no test packet with a client's source address arrives from the next holder".into(),
+                        "a port filter of the hypervisor or switch may drop such packets: allow foreign source addresses from the nodes. Or the other node's kernel or firewall has a problem of its own",
+                    ),
+                };
+                of_node(
+                    vip,
+                    format!("a move of `{vip}` from `{node}` resets open connections: {cause}"),
+                    hint,
+                )
+            }
             Self::DrainingBlocked {} => of_node(
                 node,
                 format!(
-                    "connections from before a planned move stall, because the firewall of `{node}` drops their packets"
+                    "connections from before a planned move can't continue, because the firewall of `{node}` drops their packets"
                 ),
                 "add `ct state untracked accept` to the output chain on all nodes",
             ),

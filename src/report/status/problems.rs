@@ -390,6 +390,8 @@ problems! {
         "A path check fails at a port where clients arrive, or at the own address of every node.";
     ForwardingUncertain(service: String, chain: String) "forwarding_uncertain" Note Node after 3 s:
         "The firewall of a node drops forwarded packets by default. It has a rule that may or may not admit the clients of a service with `forward = \"kernel\"`.";
+    DrainingUnavailable(vip: String, refusal: Option<String>) "draining_unavailable" Note Node after 0 s:
+        "A planned move resets the connections of the proxy and at `local_ports`, because the nodes can't pass packets to each other.";
     NodeLate() "node_late" Note Node after 0 s:
         "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
     SecretChanges(used: u32, others: Vec<u32>) "secret_changes" Note Node after 0 s:
