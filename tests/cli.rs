@@ -154,7 +154,7 @@ impl Daemon for TestDaemon {
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
-        self.reload(operator, false)
+        self.reload(operator, chinthe_report::admin::ReloadScope::Node)
     }
 
     fn reload(

@@ -198,7 +198,7 @@ fn service_lines(name: &str, listeners: &[SocketAddr], backends: &[String]) -> V
     ];
     let port = listeners[0].port();
     let has_several_ports = listeners.iter().any(|address| address.port() != port);
-    let has_port = |backend: &String| config::parse_endpoint(backend, None).is_ok();
+    let has_port = |backend: &String| config::parse_endpoint(backend, None).is_some();
     if has_several_ports && !backends.iter().any(has_port) {
         lines.push("# Each client gets the port that it has used. The port of a backend is for its health check.\nkeep_port = true".into());
     }

@@ -45,7 +45,8 @@ impl Balance {
     }
 
     /// Whether a client stays with its backend after a failed connection, until the health check
-    /// has marked that backend as down.
+    /// has marked that backend as down. Such a method has no fallback targets, and its UDP sessions
+    /// stay at an ejected address.
     pub const fn waits_for_verdict(self) -> bool {
         match self {
             Self::First => true,

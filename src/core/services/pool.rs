@@ -152,8 +152,8 @@ impl Service {
         let alive = checked
             .flat_map(Backend::endpoints)
             .filter(|endpoint| !is_lost(endpoint));
-        let chosen = Pool { balance, ..chosen };
         Pool {
+            balance,
             verdict_time: self.verdict_time(&chosen),
             alive: alive.filter_map(Endpoint::address).collect(),
             is_down: ready.peek().is_some()
@@ -238,6 +238,7 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
         }
     }
     Pool {
+        balance,
         targets: with_whole_weights(&targets),
         fallback,
         has_unchecked,

@@ -160,7 +160,7 @@ impl Daemon for AdminDaemon {
                 answer: Some(answer),
             };
             if if_new && !launcher.has_new_program() {
-                reload_requests.send(requester, false);
+                reload_requests.send(requester, ReloadScope::Node);
             } else {
                 driver.send(Notification::StartNewDaemon(Reason::Replace {
                     changed: None,

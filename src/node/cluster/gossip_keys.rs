@@ -555,7 +555,10 @@ mod tests {
             Some(request)
         );
         assert_eq!(parse_reload_answer(&values, "ha2"), None);
-        assert_eq!(parse_reload_request(&[reload_request(None)].into()), None);
+        assert_eq!(
+            parse_reload_request(&[reload_request(None)].into(), "ha1"),
+            None
+        );
     }
 
     #[test]
