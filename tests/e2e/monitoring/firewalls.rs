@@ -24,7 +24,11 @@ const DOCKER: &str = "iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N 
     iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -j ACCEPT";
 
 fn forwarded() -> ConfigSource {
-    ConfigSource::Text(POST.replace("[[service]]", "[[service]]\nforward = 'kernel'"))
+    let (cluster, _) = POST.split_once("[[service]]").expect("it has a service");
+    ConfigSource::Text(format!(
+        "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\nforward = 'kernel'\n\
+        backend = [{{ name = 'web1', address = '192.168.56.11:80' }}, {{ name = 'web2', address = '192.168.56.12:80' }}]\n"
+    ))
 }
 
 fn shell(node: &Node, script: &str) -> Outcome {

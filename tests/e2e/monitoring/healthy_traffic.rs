@@ -61,8 +61,8 @@ const SERVERS: [&str; 6] = [
            server { listen 8080; return 200 ok; } }' >nginx.conf &&
      exec nginx -e stderr -p . -c nginx.conf",
     "exec redis-server --protected-mode no --timeout 1 --save ''",
-    "echo \"module(load=\\\"imtcp\\\") input(type=\\\"imtcp\\\" port=\\\"514\\\") *.* $PWD/messages\" >syslog.conf &&
-     exec rsyslogd -n -i NONE -f syslog.conf",
+    r#"printf '%s\n' 'module(load="imtcp") input(type="imtcp" port="514")' "*.* $PWD/messages" >syslog.conf &&
+     exec rsyslogd -n -i NONE -f syslog.conf"#,
 ];
 
 /// Each is repeated, and has to succeed.
@@ -141,10 +141,11 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
         run(&mut shell("web1", server)?, &lab.logs().join("servers.log"))?;
     }
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboards/rules.yml");
-    let job = lab
-        .node("ha1")?
+    let ha1 = lab.node("ha1")?;
+    let job = ha1
         .command()
-        .arg("prometheus-config")
+        .args(["prometheus-config", "--config"])
+        .arg(ha1.config())
         .succeed()?;
     let settings = format!("global: {{ evaluation_interval: 2s }}\nrule_files: ['{rules}']\n{job}");
     await_none(&lab, &["ha1", "ha2"])?;
@@ -193,13 +194,7 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
         );
     }
     // These endings were once counted as failures.
-    let ended = |end| {
-        sum(
-            lab.node("ha1")?,
-            "chinthe_backend_connections_closed_total",
-            &[end],
-        )
-    };
+    let ended = |end| sum(ha1, "chinthe_backend_connections_closed_total", &[end]);
     assert!(ended("end=\"no_reply\"")? >= 10.0 && ended("end=\"backend_reset\"")? >= 10.0);
     seen.retain(|(kind, _)| kind != "node_late");
     seen.dedup();
