@@ -15,7 +15,7 @@ use strum::VariantArray;
 use chinthe_config::{self as config, options::SETTINGS};
 use chinthe_core::Cause;
 use chinthe_report::status::{
-    Backend, Check, Member, MemberState, ProblemKind, Service, Status, Track, Verdict, Vip,
+    Backend, Check, Member, MemberState, Problem, ProblemKind, Service, Status, Track, Verdict, Vip,
 };
 use chinthe_report::telemetry::{DaemonCounters, Metrics, MetricsFormat, VOCABULARY};
 
@@ -348,6 +348,7 @@ fn example_scrape() -> String {
             secret_ids: Vec::new(),
         }],
         nodes_up: [("e".into(), true)].into(),
+        problems: vec![Problem::OutOfResources {}.describe("e")],
         vips: vec![Vip {
             holder: Some("e".into()),
             tracks: vec![Track::default()],

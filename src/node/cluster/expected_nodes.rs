@@ -14,9 +14,9 @@ use chinthe_report::status::Peer;
 pub(crate) struct ExpectedNodes {
     /// The latest addresses of each seed that is a name.
     resolved: BTreeMap<String, Vec<IpAddr>>,
-    /// The addresses of named nodes that have left in an orderly way. The core forgets them after a
-    /// minute.
-    left: BTreeSet<IpAddr>,
+    /// The names of the configuration's nodes that have left in an orderly way, by address. The
+    /// core forgets them after a minute.
+    stopped: BTreeMap<IpAddr, String>,
     pub(crate) edits: Edits,
 }
 
@@ -95,25 +95,30 @@ impl ExpectedNodes {
         self.edits.update(named, &alive.collect::<Vec<_>>());
         for (_, member) in core.members().iter() {
             if member.state(now) == MemberState::Left {
-                self.left.insert(member.address());
+                self.stopped.insert(member.address(), member.name().into());
             } else {
-                self.left.remove(&member.address());
+                self.stopped.remove(&member.address());
             }
         }
-        if !self.left.is_empty() {
+        if !self.stopped.is_empty() {
             let named: BTreeSet<IpAddr> = self
                 .named(config)
                 .flat_map(|(_, addresses)| addresses)
                 .collect();
-            self.left.retain(|address| named.contains(address));
+            self.stopped.retain(|address, _| named.contains(address));
         }
+    }
+
+    /// The names of the configuration's nodes that have left in an orderly way.
+    pub(crate) fn stopped(&self) -> impl Iterator<Item = String> {
+        self.stopped.values().cloned()
     }
 
     /// The named nodes that are no members and have not left. A dead member is reported as such.
     pub(crate) fn missing(&self, core: &Core, config: &Config, identity: &Identity) -> Vec<Peer> {
         let is_known = |address: &IpAddr| {
             *address == identity.address
-                || self.left.contains(address)
+                || self.stopped.contains_key(address)
                 || core
                     .members()
                     .iter()
@@ -239,7 +244,9 @@ mod tests {
             "`ha4.example` (192.168.56.24)",
             "the last address counts"
         );
-        expected.left.insert("192.168.56.23".parse().unwrap());
+        expected
+            .stopped
+            .insert("192.168.56.23".parse().unwrap(), "ha3".into());
         assert_eq!(
             missing(cluster, &expected).len(),
             2,

@@ -420,6 +420,21 @@ impl Search<'_> {
                 .iter()
                 .filter_map(|backend| Some((backend, core.backend(backend.id)?.1)))
         };
+        if service
+            .backends()
+            .iter()
+            .any(|backend| backend.lookup_failure().is_some())
+        {
+            let failures = backends().filter_map(|(configured, backend)| {
+                let reason = backend.lookup_failure()?;
+                (backend.admin() == AdminState::Ready).then(|| Problem::LookupFails {
+                    backend: (service, backend).into(),
+                    name: configured.address.to_string(),
+                    reason: reason.into(),
+                })
+            });
+            self.found.extend(failures);
+        }
         let mut has_backend_elsewhere = false;
         if service
             .backends()

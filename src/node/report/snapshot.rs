@@ -74,6 +74,14 @@ impl Snapshot {
             cluster.nodes.len().max(cluster.seeds.len())
         };
         let vips: Vec<_> = config.vips.iter().filter_map(|vip| self.vip(vip)).collect();
+        let nodes_up = self.nodes_up();
+        let stopped_nodes = self.stopped_nodes(&nodes_up);
+        let drained_nodes = nodes_up
+            .keys()
+            .chain(&stopped_nodes)
+            .filter(|name| self.core.overrides().node(name, self.now) != AdminState::Ready)
+            .cloned()
+            .collect();
         Status {
             cluster: cluster.name.clone(),
             node: self.node.identity.name.clone(),
@@ -108,7 +116,9 @@ impl Snapshot {
             removed_members: removed
                 .map(|(_, member)| member.name().to_owned())
                 .collect(),
-            nodes_up: self.nodes_up(),
+            nodes_up,
+            stopped_nodes,
+            drained_nodes,
             proxy: status::Proxy {
                 workers: counters.workers,
                 connections_limit: counters.connections_limit,
@@ -200,6 +210,16 @@ impl Snapshot {
             }
         }
         nodes
+    }
+
+    /// The configuration's nodes that have stopped in an orderly way, or that a reload has added and
+    /// that have not run yet.
+    fn stopped_nodes(&self, nodes_up: &BTreeMap<String, bool>) -> BTreeSet<String> {
+        let expected = &self.cluster.expected_nodes;
+        let missing = self.missing_nodes().into_iter();
+        let added = missing.filter(|peer| expected.edits.is_added(peer));
+        let all = expected.stopped().chain(added.map(|peer| peer.name));
+        all.filter(|name| !nodes_up.contains_key(name)).collect()
     }
 
     /// Whether an override differs from the default, and applies to something in the configuration.

@@ -86,6 +86,13 @@ pub struct Status {
     /// The nodes that should run, by name, each with whether it is alive.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nodes_up: BTreeMap<String, bool>,
+    /// The configuration's nodes that have stopped in an orderly way, or have not run since a
+    /// reload added them. They are not in `nodes_up`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stopped_nodes: BTreeSet<String>,
+    /// The nodes in drain or maint, also those that don't run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drained_nodes: BTreeSet<String>,
     /// The proxy as a whole.
     #[serde(default, skip_serializing_if = "is_default")]
     pub proxy: Proxy,

@@ -530,6 +530,15 @@ impl Problem {
                     of_cluster(&subject, down + &reason, &hint)
                 }
             }
+            Self::LookupFails {
+                backend,
+                name,
+                reason,
+            } => of_node(
+                &backend.to_string(),
+                format!("`{node}` can't resolve the name of `{backend}` ({name}): {reason}"),
+                "look at the name and the name server; the last addresses stay in use, but only until the daemon restarts",
+            ),
             Self::ReloadRefused { error } => {
                 let message = format!(
                     "`{node}` has refused its new configuration and uses the old one: {error}"

@@ -370,6 +370,8 @@ problems! {
         "A `[[check]]` fails.";
     BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool) "backend_down" Degraded Node after 0 s:
         "A backend is down.";
+    LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Node after 5 s:
+        "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts.";
     ReloadRefused(error: String) "reload_refused" Degraded Node after 0 s:
         "A node has refused its new configuration and uses the old one.";
     ConfigurationDiffers(member: String, address: IpAddr) "configuration_differs" Degraded Cluster after 5 s:

@@ -1,5 +1,6 @@
 //! The metrics that show values of the status. To add one, add a call of [`Families::add`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use strum::VariantArray;
@@ -14,6 +15,7 @@ use chinthe_proxy::{
 
 pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounters) {
     add_node(families, status, daemon);
+    add_own_problems(families, status);
     add_cluster(families, status);
     for vip in &status.vips {
         add_vip(families, vip, &status.node);
@@ -124,6 +126,29 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
     }
 }
 
+/// The alerts take their objects from these series. They leave out what other nodes have sent, so
+/// that the label `node` of a target names the node that has the problem.
+fn add_own_problems(families: &mut Families<'_>, status: &Status) {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for problem in &status.problems {
+        let is_own = problem.nodes.is_empty() || problem.nodes.contains(&status.node);
+        if is_own && problem.kind.degrades() {
+            // A problem that several nodes have with themselves has the first of them as its subject.
+            let is_of_node = problem.nodes.first() == Some(&problem.subject);
+            let subject = if is_of_node {
+                &status.node
+            } else {
+                &problem.subject
+            };
+            *counts.entry((problem.kind, subject)).or_default() += 1;
+        }
+    }
+    for ((kind, subject), count) in counts {
+        families.add("chinthe_node_problems", &[("kind", kind.as_str()), ("subject", subject)], count,
+            "Problems that this node has found itself, without notes. The subject is a node, VIP, service, backend or check. No series without a problem.");
+    }
+}
+
 fn add_cluster(families: &mut Families<'_>, status: &Status) {
     for &state in MemberState::VARIANTS {
         let members = status
@@ -147,6 +172,12 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
     for (member, is_up) in &status.nodes_up {
         families.add("chinthe_member_up", &[("member", member)], *is_up,
             "Whether a node that should run is alive. No series after a clean stop, or after its removal from the configuration.");
+    }
+    for member in status.nodes_up.keys().chain(&status.stopped_nodes) {
+        families.add("chinthe_member_stopped", &[("member", member)], status.stopped_nodes.contains(member),
+            "Whether a node of the configuration has stopped cleanly, or has not run since a reload added it.");
+        families.add("chinthe_member_drained", &[("member", member)], status.drained_nodes.contains(member),
+            "Whether an operator has set a node to drain or maint, also while that node doesn't run.");
     }
     for member in &status.members {
         if let Some(last_seen) = member.last_seen {

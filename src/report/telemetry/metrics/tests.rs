@@ -239,6 +239,7 @@ fn every_documented_family_is_there_with_its_type() {
         ),
         ("chinthe_ready", "gauge"),
         ("chinthe_problems", "gauge"),
+        ("chinthe_node_problems", "gauge"),
         ("chinthe_node_admin_state", "gauge"),
         ("chinthe_driver_stalls_total", "counter"),
         ("chinthe_driver_lateness_seconds", "histogram"),
@@ -327,6 +328,33 @@ fn every_documented_family_is_there_with_its_type() {
 }
 
 #[test]
+fn the_problems_of_a_node_have_their_subjects_and_leave_out_notes_and_other_nodes() {
+    let lost = |member: &str, seen_by: &str| {
+        let problem = Problem::MemberLost {
+            member: member.into(),
+        };
+        problem.describe_shared(vec![seen_by.into()], "ha1")
+    };
+    let status = Status {
+        node: "ha1".into(),
+        problems: vec![
+            lost("ha3", "ha1"),
+            lost("ha4", "ha2"),
+            Problem::NodeLate {}.describe("ha1"),
+            Problem::OutOfResources {}.describe_shared(vec!["ha0".into(), "ha1".into()], "ha1"),
+        ],
+        ..status()
+    };
+    assert_eq!(
+        scrape(&metrics(), &status).of("chinthe_node_problems"),
+        [
+            "chinthe_node_problems{kind=\"member_lost\",subject=\"ha3\"}",
+            "chinthe_node_problems{kind=\"out_of_resources\",subject=\"ha1\"}"
+        ]
+    );
+}
+
+#[test]
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
@@ -368,6 +396,7 @@ fn every_series_exists_from_the_start_at_zero() {
         "chinthe_node_admin_state{state=\"ready\"}",
         "chinthe_problems{kind=\"node_not_ready\"}",
         "chinthe_problems{kind=\"vip_without_holder\"}",
+        "chinthe_node_problems",
         "chinthe_backend_admin_state{service=\"myweb\",backend=\"web1\",state=\"ready\"}",
         "chinthe_backend_admin_state{service=\"myweb\",backend=\"web2\",state=\"ready\"}",
         "chinthe_service_backends{service=\"myweb\",state=\"unknown\"}",
