@@ -1,380 +1,461 @@
-# Each test lists all alerts that fire. `promtool test rules rules-test.yml`
-# tests/e2e/monitoring/incidents.rs replays the metrics of real nodes.
+# Each test lists all alerts that fire, without the inhibitions. `promtool test rules rules-test.yml`
+# tests/e2e/monitoring/incidents.rs replays the metrics of real nodes, also to Alertmanager.
 rule_files:
   - rules.yml
 evaluation_interval: 1m
 tests:
-  - name: a wrong secret is one alert, although the nodes are split and see a foreign holder
-    interval: 15s
+  - name: a cluster that is gone fires for as long as it lasts
+    interval: 5m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_build_info{cluster="c",node="b"}', values: 1x60 }
-      - { series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="peer_refused"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="member_lost"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="vip_used_elsewhere"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="d",node="a"}', values: 1x300 }
+      - { series: 'up{cluster="c",node="a",job="chinthe"}', values: 0x300 }
+      - { series: 'up{cluster="c",node="b",job="chinthe"}', values: 0x300 }
     promql_expr_test:
       - expr: &firing count without (alertstate, cluster, severity) (ALERTS{alertstate="firing"})
-        eval_time: 5m
+        eval_time: 2h
         exp_samples:
-          - { labels: '{alertname="ChinthePeerRefused"}', value: 1 }
-  - name: a split with two holders of two VIPs is the cause and one alert for the VIPs
-    interval: 15s
+          - { labels: '{alertname="ChintheClusterUnreachable"}', value: 1 }
+  - name: nothing is discovered
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_build_info{cluster="c",node="b"}', values: 1x60 }
-      - { series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="member_lost"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="clients_unreachable"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="w"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="w"}', values: 1x60 }
+      - { series: 'up{cluster="c",node="a",job="other"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 5m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheNetworkSplit"}', value: 1 }
-          - { labels: '{alertname="ChintheVipTwoHolders"}', value: 1 }
-  - name: a takeover between two scrapes is quiet
-    interval: 15s
+          - { labels: '{alertname="ChintheMetricsAbsent"}', value: 1 }
+  - name: one of two jobs discovers nothing
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 1 1 1 0x20 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 1 1 1 0x20 }
-      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 0 0 0 0 1x20 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="b",vip="v"}', values: 0 0 0 0 1x20 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'prometheus_sd_discovered_targets{config="chinthe"}', values: 2x15 }
+      - { series: 'prometheus_sd_discovered_targets{config="chinthe-d"}', values: 0x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheMetricsAbsent",config="chinthe-d"}', value: 1 }
+  - name: stale targets and those of other programs are ignored
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'up{cluster="c",node="a",job="chinthe"}', values: 1x15 }
+      - { series: 'up{cluster="c",node="a",job="chinthe",instance="old"}', values: 0x15 }
+      - { series: 'up{cluster="c",node="removed",job="chinthe"}', values: 0x15 }
+      - { series: 'up{cluster="d",job="other"}', values: 0x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="a"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+  - name: a holder that only Prometheus does not reach is not down, and is no outage
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="b"}', values: 1x15 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x15 }
+      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x15 }
+      - { series: 'chinthe_vip_holder_info{cluster="c",node="a",vip="v",holder="b"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheNodeNotScraped",node="b"}', value: 1 }
+  - name: a node is down
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="b"}', values: 0x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheNodeDown",node="b"}', value: 1 }
+  - name: a node that was stopped cleanly is quiet during a reboot
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_member_stopped{cluster="c",node="a",member="b"}', values: 1x15 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
+      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+  - name: the only spare stays stopped
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_member_stopped{cluster="c",node="a",member="b"}', values: 1x15 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
+      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheNodeStopped",node="b"}', value: 1 }
+          - { labels: '{alertname="ChintheVipNoSpare",vip="v"}', value: 1 }
+  - name: drained nodes may be switched off
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_member_stopped{cluster="c",node="a",member="b"}', values: 1x15 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 1x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="d"}', values: 0x15 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="d"}', values: 1x15 }
+      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+  - name: a daemon starts every two minutes, and another one is upgraded twice
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'process_start_time_seconds{cluster="c",node="a",job="chinthe"}', values: 1 1 2 2 3 3 4 4 5 5 6 }
+      - { series: 'process_start_time_seconds{cluster="c",node="b",job="chinthe"}', values: 1 2 3x8 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="ChintheNodeRestarts",node="a"}', value: 1 }
+  - name: a node with a wrong secret takes the holder for a foreign machine
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="b",kind="peer_refused",subject="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="b",kind="vip_used_elsewhere",subject="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 0x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChinthePeerRefused",node="b",subject="a"}', value: 1 }
+  - name: a split gives two holders
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_build_info{cluster="c",node="b"}', values: 1x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="a"}', values: 1x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="a",member="b"}', values: 0x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="b",instance="b",member="a"}', values: 0x15 }
+      - { series: 'chinthe_member_up{cluster="c",node="b",instance="b",member="b"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheNetworkSplit",node="a",member="b"}', value: 1 }
+          - { labels: '{alertname="ChintheNetworkSplit",node="b",member="a"}', value: 1 }
+          - { labels: '{alertname="ChintheVipTwoHolders",vip="v"}', value: 1 }
+  - name: messages arrive in one direction only
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="one_way_traffic",subject="b"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheNetworkSplit",node="a",member="b"}', value: 1 }
+  - name: one node of three has another configuration
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_config_info{cluster="c",node="a",sha256="1"}', values: 1x15 }
+      - { series: 'chinthe_config_info{cluster="c",node="b",sha256="2"}', values: 1x15 }
+      - { series: 'chinthe_config_info{cluster="c",node="d",sha256="1"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="ChintheConfigDiffers",node="b"}', value: 1 }
+  - name: a node is near its limit
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}', values: 100x15 }
+      - { series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}', values: 90x15 }
+      - { series: 'chinthe_service_connections_limit{cluster="c",node="a",service="s"}', values: 100x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheLimitNear",node="a"}', value: 1 }
+  - name: a service is near its own limit
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}', values: 100x15 }
+      - { series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}', values: 9x15 }
+      - { series: 'chinthe_service_connections_limit{cluster="c",node="a",service="s"}', values: 10x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheServiceLimitNear",node="a",service="s"}', value: 1 }
+  - name: a service and a kernel are at their limits
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="connection_limit",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="b",kind="connection_table_full",subject="b"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheConnectionLimit",node="a",service="s"}', value: 1 }
+          - { labels: '{alertname="ChintheConnectionLimit",node="b"}', value: 1 }
+  - name: a problem has no alert of its own
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="reload_refused",subject="a"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheProblem",node="a",kind="reload_refused",subject="a"}', value: 1 }
+  - name: drains are forgotten after a day
+    interval: 5m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x300 }
+      - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 1x300 }
+      - { series: 'chinthe_backend_admin_state{cluster="c",node="a",service="s",backend="b1",state="maint"}', values: 1x300 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1d5m
+        exp_samples:
+          - { labels: '{alertname="ChintheDrainForgotten",node="b"}', value: 1 }
+          - { labels: '{alertname="ChintheDrainForgotten",service="s",backend="b1"}', value: 1 }
+  - name: a takeover between two scrapes is quiet
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 0x5 }
+      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 0x5 }
+      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 0 1x6 }
+      - { series: 'chinthe_vip_address_present{cluster="c",node="b",vip="v"}', values: 0 1x6 }
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples: []
   - name: a VIP whose address is not in the kernel has no holder
-    interval: 15s
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x20 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x20 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 2m
-        exp_samples:
-          - { labels: '{alertname="ChintheVipNoHolder",vip="v"}', value: 1 }
-  - name: a holder that only Prometheus does not reach is no outage
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x20 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x20 }
-      - { series: 'chinthe_vip_holder_info{cluster="c",node="a",vip="v",holder="b"}', values: 1x20 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 2m
-        exp_samples: []
-  - name: a cluster that is gone is one alert
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1 1 stale }
-      - { series: 'up{cluster="c",job="chinthe",node="a"}', values: 1 1 0x60 }
-      - { series: 'up{cluster="c",job="chinthe",node="b"}', values: 1 1 0x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 stale }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 stale }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 10m
+        eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheVipNoHolder",vip="v"}', value: 1 }
   - name: a VIP that an operator has removed is quiet
-    interval: 15s
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 stale }
       - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 stale }
     promql_expr_test:
       - expr: *firing
-        eval_time: 10m
+        eval_time: 6m
         exp_samples: []
-  - name: a service without a backend hides its backends, and the VIP that requires it
-    interval: 15s
+  - name: a foreign machine answers beside the holder, or instead of one
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 0x60 }
-      - { series: 'chinthe_vip_track_weight{cluster="c",node="a",vip="v",kind="service",tracked="s"}', values: 0x60 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x60 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="vip_used_elsewhere",subject="v"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="vip_used_elsewhere",subject="w"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="w"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 5m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
-  - name: a foreign host with the address of a VIP
-    interval: 15s
+          - { labels: '{alertname="ChintheVipUsedElsewhere",vip="v"}', value: 1 }
+          - { labels: '{alertname="ChintheVipUsedElsewhere",vip="w"}', value: 1 }
+  - name: no node reaches a service through its VIP
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="vip_used_elsewhere"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 2m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheVipUsedElsewhere"}', value: 1 }
-  - name: a VIP that no node reaches hides the failed path checks
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="path_fails"}', values: 1x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 5m
-        exp_samples:
-          - { labels: '{alertname="ChintheVipUnreachable"}', value: 1 }
+          - { labels: '{alertname="ChintheVipUnreachable",vip="v",service="s"}', value: 1 }
   - name: a path that fails from one node only is a warning
-    interval: 15s
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x60 }
-      - { series: 'chinthe_vip_path_up{cluster="c",node="b",vip="v",service="s"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="path_fails"}', values: 1x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 5m
-        exp_samples:
-          - { labels: '{alertname="ChinthePathFails"}', value: 1 }
-  - name: a node at its limit is not also near it
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="connection_limit"}', values: 1x60 }
-      - { series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}', values: 100x60 }
-      - { series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}', values: 100x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x15 }
+      - { series: 'chinthe_vip_path_up{cluster="c",node="b",vip="v",service="s"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="path_fails",subject="s"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheConnectionLimit"}', value: 1 }
-  - name: a node near its limit
-    interval: 15s
+          - { labels: '{alertname="ChinthePathFails",node="a",service="s"}', value: 1 }
+  - name: a tracked check flaps
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}', values: 90x60 }
-      - { series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}', values: 100x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_track_weight{cluster="c",node="a",vip="v",kind="check",tracked="k"}', values: 0x15 }
+      - { series: 'chinthe_check_up{cluster="c",node="a",check="k"}', values: 1 0 1 0 1 0 1 }
+      - { series: 'chinthe_check_up{cluster="c",node="a",check="untracked"}', values: 1 0 1 0 1 0 1 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheLimitNear"}', value: 1 }
-  - name: a backend that leaves a fifth of its clients without a reply
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_service_bytes_total{cluster="c",node="a",service="s",direction="out"}', values: 9x60 }
-      - { series: 'chinthe_backend_connections_closed_total{cluster="c",node="a",service="s",backend="b1",end="normal"}', values: 0+8x60 }
-      - { series: 'chinthe_backend_connections_closed_total{cluster="c",node="a",service="s",backend="b1",end="no_reply"}', values: 0+2x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples:
-          - { labels: '{alertname="ChintheConnectionsFail",service="s",backend="b1"}', value: 1 }
-  - name: one burst of resets is quiet
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_service_bytes_total{cluster="c",node="a",service="s",direction="out"}', values: 9x60 }
-      - { series: 'chinthe_backend_connections_closed_total{cluster="c",node="a",service="s",backend="b1",end="backend_reset"}', values: 0 0 500x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 5m
-        exp_samples: []
-  - name: a protocol without replies is quiet
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_service_bytes_total{cluster="c",node="a",service="s",direction="out"}', values: 0x60 }
-      - { series: 'chinthe_backend_connections_closed_total{cluster="c",node="a",service="s",backend="b1",end="reply_timeout"}', values: 0+2x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples: []
-  - name: a node of a second cluster that has never been scraped is down
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'up{cluster="c",job="chinthe-c",node="b"}', values: 0x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 2m
-        exp_samples:
-          - { labels: '{alertname="ChintheNodeDown",node="b"}', value: 1 }
-  - name: targets of other programs are ignored
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'up{cluster="c",job="other",node="b"}', values: 0x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 2m
-        exp_samples: []
-  - name: a node that was stopped cleanly is quiet during a reboot
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="a",state="drain"}', values: 0x60 }
-      - { series: 'chinthe_cluster_expected_members{cluster="c",node="a"}', values: 2x60 }
-      - { series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}', values: 2 2 1x60 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-  - name: a node that stays stopped is one alert, although it was the only spare
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="a",state="drain"}', values: 0x60 }
-      - { series: 'chinthe_cluster_expected_members{cluster="c",node="a"}', values: 2x60 }
-      - { series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}', values: 2 2 1x60 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 10m
-        exp_samples:
-          - { labels: '{alertname="ChintheNodeDown"}', value: 1 }
-  - name: a drained node may be switched off
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="a",state="drain"}', values: 0x60 }
-      - { series: 'chinthe_cluster_expected_members{cluster="c",node="a"}', values: 2x60 }
-      - { series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}', values: 2 2 1x60 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x60 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="b",state="drain"}', values: 1 1 stale }
-      - { series: 'up{cluster="c",job="chinthe",node="b"}', values: 1 1 0x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 10m
-        exp_samples: []
-  - name: a VIP without a spare, for a reason that has no alert
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="a",state="drain"}', values: 0x60 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x60 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="b",vip="v"}', values: 0x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples:
-          - { labels: '{alertname="ChintheVipNoSpare",vip="v"}', value: 1 }
-  - name: two backends that are down are one alert
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 0x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b2"}', values: 0x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 3m
-        exp_samples:
-          - { labels: '{alertname="ChintheBackendDown",service="s"}', value: 1 }
-  - name: a backend that goes down every minute
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 1x60 }
-      - { series: 'chinthe_backend_transitions_total{cluster="c",node="a",service="s",backend="b1",to="down"}', values: 0+0.25x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 10m
-        exp_samples:
-          - { labels: '{alertname="ChintheBackendDown",service="s",backend="b1"}', value: 1 }
-  - name: a backend that passes its check and refuses clients
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 1x60 }
-      - { series: 'chinthe_backend_connections_total{cluster="c",node="a",service="s",backend="b1"}', values: 0x60 }
-      - { series: 'chinthe_backend_connect_failures_total{cluster="c",node="a",service="s",backend="b1"}', values: 0+5x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples:
-          - { labels: '{alertname="ChintheBackendDown",service="s",backend="b1"}', value: 1 }
-  - name: a node that alone does not reach two backends is one alert
-    interval: 15s
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="backend_down"}', values: 1x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 0x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="b",service="s",backend="b1"}', values: 1x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b2"}', values: 0x60 }
-      - { series: 'chinthe_backend_check_up{cluster="c",node="b",service="s",backend="b2"}', values: 1x60 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 3m
-        exp_samples:
-          - { labels: '{alertname="ChintheBackendUnreachable",node="a"}', value: 1 }
+          - { labels: '{alertname="ChintheCheckFlapping",node="a",vip="v",check="k"}', value: 1 }
   - name: five takeovers in ten minutes
-    interval: 15s
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active"}', values: 0+0.125x60 }
-      - { series: 'chinthe_config_reloads_total{cluster="c",node="a",result="success"}', values: 0x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active"}', values: 0+0.5x15 }
+      - { series: 'chinthe_config_reloads_total{cluster="c",node="a",result="success"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="ChintheVipFlapping",vip="v"}', value: 1 }
   - name: takeovers that reloads explain are quiet
-    interval: 15s
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active"}', values: 0+0.125x60 }
-      - { series: 'chinthe_config_reloads_total{cluster="c",node="a",result="success"}', values: 0+0.125x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active"}', values: 0+0.5x15 }
+      - { series: 'chinthe_config_reloads_total{cluster="c",node="a",result="success"}', values: 0+0.5x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
         exp_samples: []
-  - name: two configurations
-    interval: 15s
+  - name: no node has a backend of a service
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_config_info{cluster="c",node="a",sha256="1"}', values: 1x60 }
-      - { series: 'chinthe_config_info{cluster="c",node="b",sha256="2"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 11m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheConfigDiffers"}', value: 1 }
-  - name: a refused reload is the cause of two configurations
-    interval: 15s
+          - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
+  - name: the holder turns clients away although the checks pass
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x60 }
-      - { series: 'chinthe_config_info{cluster="c",node="a",sha256="1"}', values: 1x60 }
-      - { series: 'chinthe_config_info{cluster="c",node="b",sha256="2"}', values: 1x60 }
-      - { series: 'chinthe_problems{cluster="c",node="a",kind="reload_refused"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="no_backend"}', values: 0+1x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 11m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheProblem",kind="reload_refused"}', value: 1 }
-  - name: drains are forgotten after a day
-    interval: 5m
+          - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
+  - name: a service that is down for another reason blames no backend
+    interval: 1m
     input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x300 }
-      - { series: 'chinthe_node_admin_state{cluster="c",node="a",state="drain"}', values: 1x300 }
-      - { series: 'chinthe_backend_admin_state{cluster="c",node="a",service="s",backend="b1",state="maint"}', values: 1x300 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 1d5m
-        exp_samples:
-          - { labels: '{alertname="ChintheDrainForgotten",node="a"}', value: 1 }
-          - { labels: '{alertname="ChintheDrainForgotten",service="s",backend="b1"}', value: 1 }
-  - name: nothing is scraped
-    interval: 15s
+        eval_time: 6m
+        exp_samples: []
+  - name: a backup that alone does not reach the only backend is a warning
+    interval: 1m
     input_series:
-      - { series: 'up{cluster="c",job="other"}', values: 1x60 }
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="b",service="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_down",subject="s/b1"}', values: 1x15 }
+      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 0x15 }
+      - { series: 'chinthe_backend_check_up{cluster="c",node="b",service="s",backend="b1"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
-        eval_time: 3m
+        eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheMetricsAbsent"}', value: 1 }
+          - { labels: '{alertname="ChintheBackendUnreachable",node="a",service="s",backend="b1"}', value: 1 }
+  - name: an overloaded backend fails the checks of a node now and then
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_down",subject="s/b1"}', values: 1 1 1 1 stale 1 1 1 1 }
+      - { series: 'chinthe_backend_check_up{cluster="c",node="b",service="s",backend="b1"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+  - name: each backend that is down has its alert
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_down",subject="s/b1"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_down",subject="s/b2"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendDown",service="s",backend="b1"}', value: 1 }
+          - { labels: '{alertname="ChintheBackendDown",service="s",backend="b2"}', value: 1 }
+  - name: the only backend is silent
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_silent{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_backend_silent{cluster="c",node="a",service="s",backend="b1"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_silent",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_silent",subject="s/b1"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheServiceSilent",service="s"}', value: 1 }
+          - { labels: '{alertname="ChintheBackendSilent",service="s",backend="b1"}', value: 1 }
+  - name: a backend passes its check and refuses clients
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_total{cluster="c",node="a",service="s",backend="b1"}', values: 0x15 }
+      - { series: 'chinthe_backend_connect_failures_total{cluster="c",node="a",service="s",backend="b1"}', values: 0+5x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendRefuses",service="s",backend="b1"}', value: 1 }
+  - name: one burst of refused connects is quiet
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_total{cluster="c",node="a",service="s",backend="b1"}', values: 0x15 }
+      - { series: 'chinthe_backend_connect_failures_total{cluster="c",node="a",service="s",backend="b1"}', values: 0 500x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+  - name: a backend goes down every minute
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_backend_transitions_total{cluster="c",node="a",service="s",backend="b1",to="down"}', values: 0+1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendFlapping",service="s",backend="b1"}', value: 1 }
+  - name: a name does not resolve
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="lookup_fails",subject="s/b1"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheLookupFails",service="s",backend="b1"}', value: 1 }

@@ -1,324 +1,173 @@
 # Recording and alert rules for clusters of chinthe nodes, for Prometheus' `rule_files`.
 #
-# One cause fires one alert, and `critical` means that clients are hurt now.
+# * Each alert states one condition of one object, and has that object's labels. It reads no other
+#   alert: alertmanager.yml groups the alerts, and inhibits the consequences of a cause.
+# * `critical` means that clients are hurt now, or that no alert could show it.
+# * The `for` of a cause is not longer than that of the alerts which it inhibits.
+# * The rules work with a scrape interval of up to one minute. A takeover between the scrapes of two
+#   nodes looks like no holder or two for that long.
 #
-# * An alert is for the cluster, not for each node that sees the cause. If several VIPs or backends are affected, there is one
-#   alert without the label `vip` or `backend`.
-# * `unless ALERTS{…}` leaves out a consequence while the alert of its cause is pending or firing. So all rules are in one
-#   group, whose rules Prometheus evaluates in order, and causes come first.
-# * `for` is at least two scrape intervals of 15 s, because a takeover between two scrapes would look like an error.
-#
-# The rules use the labels `cluster` and `node` that service discovery adds (see `chinthe prometheus-config`). RUNBOOK.md has a
-# paragraph for each alert, rules-test.yml a test.
+# The rules use the job and the labels `cluster` and `node` of `chinthe prometheus-config`.
+# RUNBOOK.md has a paragraph for each alert, rules-test.yml a test.
 groups:
   - name: chinthe
     rules:
+      # The nodes report which members there are. The targets of Prometheus can be stale, because it
+      # keeps the last list that it got from a dead node.
       - record: cluster_node:chinthe_member_up:max
         expr: max by (cluster, node) (label_replace(chinthe_member_up, "node", "$1", "member", "(.+)"))
-      - record: cluster_node:chinthe_node_drained:bool
-        # A drained node stays drained while it is switched off.
-        expr: max by (cluster, node) (last_over_time(chinthe_node_admin_state{state=~"drain|maint"}[1d]))
-      - record: cluster:chinthe_members_missing:count
-        expr: |
-          max by (cluster) (chinthe_cluster_expected_members)
-            - max by (cluster) (sum without (state) (chinthe_cluster_members{state=~"alive|suspect"}))
-            - (
-              sum by (cluster) (cluster_node:chinthe_node_drained:bool unless on (cluster, node) chinthe_build_info)
-                or 0 * max by (cluster) (chinthe_build_info)
-            )
-      - record: cluster_kind:chinthe_problems:max
-        expr: max by (cluster, kind) (chinthe_problems)
-      - record: cluster_vip:chinthe_vip_active:sum
-        expr: sum by (cluster, vip) (chinthe_vip_active)
-      - record: cluster_vip:chinthe_vip_has_two_holders:bool
-        expr: cluster_vip:chinthe_vip_active:sum > bool 1
-      - record: cluster_vip:chinthe_vip_has_no_holder:bool
-        # A holder that is not scraped counts if another node sees it. If the series of a VIP ends while nodes are scraped, an
-        # operator has removed the VIP.
-        expr: |
-          sum by (cluster, vip) (chinthe_vip_active * chinthe_vip_address_present) == bool 0
-              unless on (cluster, vip) (
-                label_replace(chinthe_vip_holder_info, "node", "$1", "holder", "(.+)")
-                  unless on (cluster, node) chinthe_build_info
-              )
-            or group by (cluster, vip) (max_over_time(cluster_vip:chinthe_vip_active:sum[1h]))
-              unless on (cluster) chinthe_build_info
-      - record: cluster_vip:chinthe_vip_has_no_spare:bool
-        expr: |
-          sum by (cluster, vip) (chinthe_vip_eligible)
-            + on (cluster) group_left () sum by (cluster) (cluster_node:chinthe_node_drained:bool) < bool 2
-      - record: cluster_vip:chinthe_vip_flaps:bool
-        # Each drain, move, stop and reload can move a VIP away and back.
-        expr: |
-          sum by (cluster, vip) (increase(chinthe_vip_transitions_total{to="active"}[10m]))
-            > bool on (cluster) group_left () 2.5 + 2 * sum by (cluster) (
-              max by (cluster, node, cause) (increase(chinthe_vip_transitions_total{to!="active",cause=~"drain|moved"}[10m]))
-                or max by (cluster, to) (increase(chinthe_member_transitions_total{to="left"}[10m]))
-                or max by (cluster, result) (increase(chinthe_config_reloads_total{result="success"}[10m]))
-            )
-      - record: cluster_backend:chinthe_backend_drained:bool
+      - record: cluster_node:chinthe_member_stopped:max
+        expr: max by (cluster, node) (label_replace(chinthe_member_stopped, "node", "$1", "member", "(.+)"))
+      - record: cluster_node:chinthe_member_drained:max
+        expr: max by (cluster, node) (label_replace(chinthe_member_drained, "node", "$1", "member", "(.+)"))
+      - record: cluster_backend:chinthe_backend_drained:max
         expr: max by (cluster, service, backend) (chinthe_backend_admin_state{state=~"drain|maint"})
-      - record: cluster_backend:chinthe_backend_down:bool
-        # Down on all nodes, or down more often than deployments explain, or up although it refuses most clients.
+      - record: cluster_node_backend:chinthe_node_problems:max
         expr: |
-          (
-            group by (cluster, service, backend) (
-              max by (cluster, service, backend) (chinthe_backend_check_up) == 0
-                or min by (cluster, service, backend) (increase(chinthe_backend_transitions_total{to="down"}[15m])) > 6.5
-                  unless max_over_time(cluster_backend:chinthe_backend_drained:bool[15m]) == 1
-                or sum by (cluster, service, backend) (rate(chinthe_backend_connect_failures_total[1m]))
-                  > sum by (cluster, service, backend) (rate(chinthe_backend_connections_total[1m]))
+          max by (cluster, node, kind, service, backend) (
+            label_replace(
+              label_replace(chinthe_node_problems{subject=~".+/.+"}, "service", "$1", "subject", "(.+)/.+"),
+              "backend", "$1", "subject", ".+/(.+)"
             )
-              unless cluster_backend:chinthe_backend_drained:bool == 1
-              unless max by (cluster, service, backend) (chinthe_backend_unavailable) == 1
           )
-            or 0 * max by (cluster, service, backend) (chinthe_backend_check_up)
-      - record: cluster_backend:chinthe_backend_fails_clients:bool
-        # More than a tenth of its connections fail, and that goes on. The backends of protocols such as syslog never reply.
-        expr: |
-          (
-            sum by (cluster, service, backend) (rate(chinthe_backend_connections_closed_total{end=~"backend_reset|reply_timeout|no_reply"}[5m]))
-              > bool 0.1 * sum by (cluster, service, backend) (rate(chinthe_backend_connections_closed_total[5m]))
-          )
-            * (sum by (cluster, service, backend) (rate(chinthe_backend_connections_closed_total{end=~"backend_reset|reply_timeout|no_reply"}[2m])) > bool 0)
-            * on (cluster, service) group_left () (max by (cluster, service) (max_over_time(chinthe_service_bytes_total{direction="out"}[1d])) > bool 0)
 
-      - alert: ChinthePeerRefused
-        expr: max by (cluster) (cluster_kind:chinthe_problems:max{kind=~"peer_refused|name_taken"} > 0)
+      # Scrapes
+      - alert: ChintheClusterUnreachable
+        expr: max by (cluster) (up{job=~"chinthe(-.+)?"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Prometheus reaches no node of {{ $labels.cluster }}'
+          description: "All nodes are down, or the network to them is. No other alert of this cluster can fire."
+          runbook_url: RUNBOOK.md#chinthe-cluster-unreachable
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+      - alert: ChintheMetricsAbsent
+        # Prometheus forgets its targets when it restarts. The first line finds one such job beside
+        # others, if Prometheus scrapes itself.
+        expr: |
+          max by (config) (prometheus_sd_discovered_targets{config=~"chinthe(-.+)?"}) == 0
+            or on () absent(up{job=~"chinthe(-.+)?"} or chinthe_build_info)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Prometheus has discovered no node for {{ or $labels.config "chinthe" }}'
+          description: "No node has answered since Prometheus started, or the job is missing. No other alert can fire."
+          runbook_url: RUNBOOK.md#chinthe-metrics-absent
+          dashboard_url: /d/chinthe-cluster
+      - alert: ChintheNodeNotScraped
+        # The discovery of a new node takes up to a minute.
+        expr: cluster_node:chinthe_member_up:max == 1 unless on (cluster, node) chinthe_build_info
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: 'Prometheus does not reach {{ $labels.node }} of {{ $labels.cluster }}'
+          description: "The other nodes report that it is alive. Alerts that need its metrics cannot fire."
+          runbook_url: RUNBOOK.md#chinthe-node-not-scraped
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+
+      # Nodes
+      - alert: ChintheNodeDown
+        expr: |
+          cluster_node:chinthe_member_up:max == 0
+            unless cluster_node:chinthe_member_drained:max == 1
+            unless cluster_node:chinthe_member_stopped:max == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'nodes of {{ $labels.cluster }} refuse each other: their secrets, cluster names or versions differ'
-          description: "`chinthe status` names the node and the reason. The nodes do not work together."
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} is down'
+          description: "No node that Prometheus reaches gets messages from it."
+          runbook_url: RUNBOOK.md#chinthe-node-down
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+      - alert: ChintheNodeStopped
+        expr: |
+          cluster_node:chinthe_member_stopped:max == 1
+            unless cluster_node:chinthe_member_drained:max == 1
+            unless cluster_node:chinthe_member_up:max == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} has not been started'
+          description: "It was stopped cleanly or added to the configuration more than five minutes ago, and is not drained."
+          runbook_url: RUNBOOK.md#chinthe-node-stopped
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+      - alert: ChintheNodeRestarts
+        expr: |
+          max by (cluster, node) (changes(process_start_time_seconds{job=~"chinthe(-.+)?"}[30m])) > 3
+            unless cluster_node:chinthe_member_drained:max == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: 'the daemon on {{ $labels.node }} of {{ $labels.cluster }} has started {{ $value }} times in 30 minutes'
+          description: "It probably crashes or is killed. Its journal has the reason."
+          runbook_url: RUNBOOK.md#chinthe-node-restarts
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
+      - alert: ChinthePeerRefused
+        expr: max by (cluster, node, subject) (chinthe_node_problems{kind=~"peer_refused|name_taken"})
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} refuses the messages of {{ $labels.subject }}'
+          description: "Their secrets, cluster names or versions differ, or their names are equal. `chinthe status` has the reason."
           runbook_url: RUNBOOK.md#chinthe-peer-refused
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheNetworkSplit
         expr: |
-          max by (cluster) (cluster_kind:chinthe_problems:max{kind="one_way_traffic"} > 0)
-            or (
-              min by (cluster) (sum without (state) (chinthe_cluster_members{state=~"alive|suspect"}))
-                < count by (cluster) (chinthe_build_info)
-            )
-              and on (cluster) cluster_kind:chinthe_problems:max{kind=~"member_lost|member_missing"} > 0
-              unless on (cluster) ALERTS{alertname="ChinthePeerRefused"}
+          group by (cluster, node, member) (
+            chinthe_member_up == 0
+              and on (cluster, member) label_replace(chinthe_build_info, "member", "$1", "node", "(.+)")
+            or label_replace(chinthe_node_problems{kind="one_way_traffic"}, "member", "$1", "subject", "(.+)")
+          )
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'the network between the nodes of {{ $labels.cluster }} is split'
-          description: "Nodes that Prometheus reaches do not reach each other."
+          summary: 'messages between {{ $labels.node }} and {{ $labels.member }} of {{ $labels.cluster }} do not arrive'
+          description: "Both nodes run. The network between them is split, in one direction or in both."
           runbook_url: RUNBOOK.md#chinthe-network-split
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheServiceEmpty
-        # Backends can also pass their checks, and refuse clients or be full.
+      - alert: ChintheConfigDiffers
+        # At most half of the nodes have the digest of this one.
         expr: |
-          max by (cluster, service) (chinthe_service_up) == 0
-            or sum by (cluster, service) (rate(chinthe_service_connections_rejected_total{reason="no_backend"}[2m])) > 0
-              and on (cluster) cluster_kind:chinthe_problems:max{kind="service_without_backend"} > 0
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: '{{ $labels.service }} of {{ $labels.cluster }} has no usable backend'
-          description: "Its clients are turned away."
-          runbook_url: RUNBOOK.md#chinthe-service-empty
-          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
-      - alert: ChintheConnectionLimit
-        expr: |
-          max by (cluster, service) (chinthe_service_connections_active / chinthe_service_connections_limit) > 0.9
-              and on (cluster) cluster_kind:chinthe_problems:max{kind="connection_limit"} > 0
-            or on (cluster) max by (cluster) (cluster_kind:chinthe_problems:max{kind=~"connection_limit|connection_table_full|out_of_resources"} > 0)
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: '{{ or $labels.service "a node" }} of {{ $labels.cluster }} has reached a limit of connections'
-          description: "Further clients wait. `chinthe status` names the limit, and a client that has most of the connections."
-          runbook_url: RUNBOOK.md#chinthe-connection-limit
-          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
-      - alert: ChintheConnectionsFail
-        expr: |
-          (
-            cluster_backend:chinthe_backend_fails_clients:bool == 1 and on (cluster, service) sum by (cluster, service) (cluster_backend:chinthe_backend_fails_clients:bool) == 1
-              or sum by (cluster, service) (cluster_backend:chinthe_backend_fails_clients:bool) > 1
+          max by (cluster, node) (
+            chinthe_config_info * on (cluster, sha256) group_left () count by (cluster, sha256) (chinthe_config_info)
+              <= on (cluster) group_left () count by (cluster) (chinthe_config_info) / 2
           )
-            unless on (cluster, service) ALERTS{alertname="ChintheServiceEmpty"}
-        for: 3m
-        labels: { severity: critical }
-        annotations:
-          summary: 'connections of {{ $labels.service }} of {{ $labels.cluster }} fail at {{ or $labels.backend "several backends" }}'
-          description: "The backend accepts them, but resets more than a tenth or leaves them without a reply."
-          runbook_url: RUNBOOK.md#chinthe-connections-fail
-          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
-      - alert: ChintheVipNoHolder
-        # A VIP can require a healthy service.
-        expr: |
-          (
-            cluster_vip:chinthe_vip_has_no_holder:bool == 1 and on (cluster) sum by (cluster) (cluster_vip:chinthe_vip_has_no_holder:bool) == 1
-              or sum by (cluster) (cluster_vip:chinthe_vip_has_no_holder:bool) > 1
-          )
-            unless on (cluster) (
-              ALERTS{alertname="ChintheServiceEmpty"}
-                and on (cluster, service) label_replace(chinthe_vip_track_weight{kind="service"} == 0, "service", "$1", "tracked", "(.+)")
-            )
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: 'no node holds {{ or $labels.vip "several VIPs" }} of {{ $labels.cluster }}'
-          description: "Clients get no reply, or no node of the cluster can be scraped any more."
-          runbook_url: RUNBOOK.md#chinthe-vip-no-holder
-          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
-      - alert: ChintheVipTwoHolders
-        expr: |
-          cluster_vip:chinthe_vip_has_two_holders:bool == 1 and on (cluster) sum by (cluster) (cluster_vip:chinthe_vip_has_two_holders:bool) == 1
-            or sum by (cluster) (cluster_vip:chinthe_vip_has_two_holders:bool) > 1
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: 'split brain: several nodes hold {{ or $labels.vip "several VIPs" }} of {{ $labels.cluster }}'
-          description: "Clients reach any one of them."
-          runbook_url: RUNBOOK.md#chinthe-vip-two-holders
-          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
-      - alert: ChintheVipUsedElsewhere
-        expr: |
-          max by (cluster) (cluster_kind:chinthe_problems:max{kind="vip_used_elsewhere"} > 0)
-            unless on (cluster) ALERTS{alertname=~"Chinthe(PeerRefused|NetworkSplit)"}
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: 'a machine outside of {{ $labels.cluster }} uses the address of a VIP'
-          description: "`chinthe status` has its MAC address. Clients may reach that machine."
-          runbook_url: RUNBOOK.md#chinthe-vip-used-elsewhere
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheVipUnreachable
-        # From all nodes that check, so that a fault of one of them doesn't count.
-        expr: |
-          count by (cluster) (max by (cluster, vip, service) (chinthe_vip_path_up) == 0)
-            unless on (cluster) ALERTS{alertname=~"Chinthe(NetworkSplit|ServiceEmpty|ConnectionLimit|VipNoHolder)"}
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: 'a service of {{ $labels.cluster }} is not reachable through its VIP'
-          description: "The other nodes connect to the VIP as clients do, and get no connection."
-          runbook_url: RUNBOOK.md#chinthe-vip-unreachable
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheNodeDown
-        # A job is chinthe's if it has that name or its metrics. Prometheus keeps the last list of targets that it got from a
-        # removed node, so the other nodes decide which ones should run. A node that was stopped cleanly, or never started, has
-        # five minutes.
-        expr: |
-          (
-            max by (cluster, node) (
-              (up{job=~"chinthe(-.+)?"} == 0 or (up == 0 and on (job, cluster) max_over_time(chinthe_build_info[1d])))
-                unless (
-                  up
-                    and on (cluster) (cluster_node:chinthe_member_up:max and on (cluster, node) chinthe_build_info)
-                    unless on (cluster, node) cluster_node:chinthe_member_up:max
-                )
-            )
-                unless cluster_node:chinthe_node_drained:bool == 1
-              or on (cluster) min_over_time(cluster:chinthe_members_missing:count[4m]) > 0
-                and cluster:chinthe_members_missing:count offset 4m
-                unless on (cluster) ALERTS{alertname=~"Chinthe(PeerRefused|NetworkSplit)"}
-          )
-            unless on (cluster) (ALERTS{alertname="ChintheVipNoHolder"} unless on (cluster) chinthe_build_info)
-        for: 1m
+        for: 10m
         labels: { severity: warning }
         annotations:
-          summary: '{{ or $labels.node "a node" }} of {{ $labels.cluster }} is down'
-          description: "Its daemon, its host or the network to it is down."
-          runbook_url: RUNBOOK.md#chinthe-node-down
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} has another configuration than other nodes'
+          description: "All nodes of a cluster should have the same file."
+          runbook_url: RUNBOOK.md#chinthe-config-differs
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheBackendDown
+      - alert: ChintheLimitNear
         expr: |
-          (
-            cluster_backend:chinthe_backend_down:bool == 1 and on (cluster, service) sum by (cluster, service) (cluster_backend:chinthe_backend_down:bool) == 1
-              or sum by (cluster, service) (cluster_backend:chinthe_backend_down:bool) > 1
+          max by (cluster, node) (
+            sum without (service) (chinthe_service_connections_active) / chinthe_proxy_connections_limit > 0.8
+              or process_open_fds{job=~"chinthe(-.+)?"} / process_max_fds > 0.8
           )
-            unless on (cluster, service) ALERTS{alertname="ChintheServiceEmpty"}
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: '{{ $labels.service }} of {{ $labels.cluster }} has lost {{ or $labels.backend "several backends" }}'
-          description: "The backend fails its health checks or refuses clients, and no operator has drained it."
-          runbook_url: RUNBOOK.md#chinthe-backend-down
-          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
-      - alert: ChintheBackendUnreachable
-        expr: |
-          count by (cluster, node) (
-            chinthe_backend_check_up == 0
-              and on (cluster, service, backend) chinthe_backend_check_up == 1
-              unless on (cluster, service, backend) cluster_backend:chinthe_backend_drained:bool == 1
-          )
-            and on (cluster) cluster_kind:chinthe_problems:max{kind="backend_down"} > 0
-            unless on (cluster) ALERTS{alertname="ChintheNetworkSplit"}
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} does not reach {{ $value }} backend(s) that other nodes reach'
-          description: "Its routes, or a firewall on the way, are wrong."
-          runbook_url: RUNBOOK.md#chinthe-backend-unreachable
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChinthePathFails
-        expr: |
-          max by (cluster) (cluster_kind:chinthe_problems:max{kind=~"path_fails|path_avoided"} > 0)
-            unless on (cluster) ALERTS{alertname=~"Chinthe(NetworkSplit|ServiceEmpty|ConnectionLimit|VipNoHolder|VipUnreachable|BackendUnreachable)"}
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: 'a node of {{ $labels.cluster }} could not serve clients: its path check fails'
-          description: "Often its firewall closes a port. `chinthe status` names the node, the port and the chain."
-          runbook_url: RUNBOOK.md#chinthe-path-fails
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheProblem
-        # Kinds with an alert of their own are left out, and notes.
-        expr: |
-          cluster_kind:chinthe_problems:max{
-            kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
-            kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
-            kind!~"connection_limit|connection_table_full|out_of_resources|connections_fail|backend_down",
-            kind!~"address_differs|node_unknown|backend_unavailable|subnet_unknown|path_check_blocked|draining_unavailable|node_late|secret_changes|hand_back_delayed"
-          } > 0
-            unless (
-              cluster_kind:chinthe_problems:max{kind=~"clients_unreachable|node_not_ready"}
-                and on (cluster) ALERTS{alertname=~"Chinthe(PeerRefused|NetworkSplit)"}
-            )
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: '{{ $labels.cluster }} has a problem: {{ $labels.kind }}'
-          description: "`chinthe status` on any node describes it, with the cause and the next step."
-          runbook_url: RUNBOOK.md#chinthe-problem
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheVipFlapping
-        expr: |
-          (
-            cluster_vip:chinthe_vip_flaps:bool == 1 and on (cluster) sum by (cluster) (cluster_vip:chinthe_vip_flaps:bool) == 1
-              or sum by (cluster) (cluster_vip:chinthe_vip_flaps:bool) > 1
-          )
-            unless on (cluster) ALERTS{alertname=~"Chinthe(ConnectionLimit|VipUnreachable|PathFails)"}
-        for: 30s
-        labels: { severity: warning }
-        annotations:
-          summary: 'the holder of {{ or $labels.vip "several VIPs" }} of {{ $labels.cluster }} changes again and again'
-          description: "There were at least three takeovers within 10 minutes that no operator has caused."
-          runbook_url: RUNBOOK.md#chinthe-vip-flapping
-          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
-      - alert: ChintheVipNoSpare
-        expr: |
-          (
-            cluster_vip:chinthe_vip_has_no_spare:bool == 1 and on (cluster) sum by (cluster) (cluster_vip:chinthe_vip_has_no_spare:bool) == 1
-              or sum by (cluster) (cluster_vip:chinthe_vip_has_no_spare:bool) > 1
-          )
-            unless on (cluster) chinthe_cluster_expected_members == 1
-            unless on (cluster) ALERTS{alertname=~"Chinthe(PeerRefused|NetworkSplit|ServiceEmpty|VipNoHolder|NodeDown|BackendUnreachable|PathFails)"}
-            unless on (cluster) ALERTS{alertname="ChintheProblem", kind!~"clocks_differ|reload_refused"}
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'no other node could take over {{ or $labels.vip "several VIPs" }} of {{ $labels.cluster }}'
-          description: "After the next failure it has no holder. `chinthe explain VIP` has the reasons."
-          runbook_url: RUNBOOK.md#chinthe-vip-no-spare
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its connections or file descriptors'
+          description: "At the limit new clients have to wait."
+          runbook_url: RUNBOOK.md#chinthe-limit-near
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
+      - alert: ChintheProblem
+        # The kinds that other alerts cover are left out.
+        expr: |
+          max by (cluster, node, kind, subject) (chinthe_node_problems{
+            kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
+            kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
+            kind!~"connection_limit|connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|lookup_fails"
+          })
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} reports {{ $labels.kind }} for {{ $labels.subject }}'
+          description: "`chinthe status` on any node describes the problem, with the cause and the next step."
+          runbook_url: RUNBOOK.md#chinthe-problem
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheDrainForgotten
-        expr: cluster_node:chinthe_node_drained:bool == 1 or cluster_backend:chinthe_backend_drained:bool == 1
+        expr: cluster_node:chinthe_member_drained:max == 1 or cluster_backend:chinthe_backend_drained:max == 1
         for: 1d
         labels: { severity: warning }
         annotations:
@@ -326,37 +175,243 @@ groups:
           description: "`chinthe ready` ends a drain or maint."
           runbook_url: RUNBOOK.md#chinthe-drain-forgotten
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheConfigDiffers
+
+      # VIPs
+      - alert: ChintheVipNoHolder
+        # A holder that is not scraped counts if another node reports it.
         expr: |
-          count by (cluster) (count by (cluster, sha256) (chinthe_config_info)) > 1
-            unless on (cluster) ALERTS{alertname="ChintheProblem", kind="reload_refused"}
-        for: 10m
-        labels: { severity: warning }
+          sum by (cluster, vip) (chinthe_vip_active * chinthe_vip_address_present) == 0
+            unless on (cluster, vip) (
+              label_replace(chinthe_vip_holder_info, "node", "$1", "holder", "(.+)")
+                unless on (cluster, node) chinthe_build_info
+            )
+        for: 1m
+        labels: { severity: critical }
         annotations:
-          summary: '{{ $value }} configurations are in use in {{ $labels.cluster }}'
-          description: "All nodes of a cluster should have the same file."
-          runbook_url: RUNBOOK.md#chinthe-config-differs
-          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
-      - alert: ChintheLimitNear
+          summary: 'no node holds {{ $labels.vip }} of {{ $labels.cluster }}'
+          description: "Its clients get no reply."
+          runbook_url: RUNBOOK.md#chinthe-vip-no-holder
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipTwoHolders
+        expr: sum by (cluster, vip) (max by (cluster, vip, node) (chinthe_vip_active)) > 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: 'split brain: {{ $value }} nodes hold {{ $labels.vip }} of {{ $labels.cluster }}'
+          description: "Clients reach any one of them."
+          runbook_url: RUNBOOK.md#chinthe-vip-two-holders
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipUsedElsewhere
+        # If there is a holder, only its report counts: a node that doesn't get the holder's
+        # messages takes the holder for a foreign machine.
         expr: |
-          max by (cluster) (
-            sum without (service) (chinthe_service_connections_active) / chinthe_proxy_connections_limit > 0.8
-              or process_open_fds / process_max_fds > 0.8 and on (job, instance) chinthe_build_info
+          group by (cluster, vip) (
+            label_replace(chinthe_node_problems{kind="vip_used_elsewhere"}, "vip", "$1", "subject", "(.+)")
+              and on (cluster, node, vip) (
+                chinthe_vip_active == 1 or (chinthe_vip_active unless on (cluster, vip) chinthe_vip_active == 1)
+              )
           )
-            unless on (cluster) ALERTS{alertname="ChintheConnectionLimit"}
-        for: 5m
-        labels: { severity: warning }
+        for: 1m
+        labels: { severity: critical }
         annotations:
-          summary: 'a node of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its connections or file descriptors'
-          description: "At the limit new clients have to wait."
-          runbook_url: RUNBOOK.md#chinthe-limit-near
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
-      - alert: ChintheMetricsAbsent
-        expr: absent(chinthe_build_info) unless on () ALERTS{alertname=~"Chinthe(VipNoHolder|NodeDown)"}
+          summary: 'a machine outside of {{ $labels.cluster }} uses the address of {{ $labels.vip }}'
+          description: "`chinthe status` has its MAC address. Clients may reach that machine."
+          runbook_url: RUNBOOK.md#chinthe-vip-used-elsewhere
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipUnreachable
+        expr: max by (cluster, vip, service) (chinthe_vip_path_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.service }} of {{ $labels.cluster }} is not reachable through {{ $labels.vip }}'
+          description: "All nodes that connect to the VIP as clients do get no connection."
+          runbook_url: RUNBOOK.md#chinthe-vip-unreachable
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+      - alert: ChinthePathFails
+        expr: |
+          group by (cluster, node, service) (
+            label_replace(chinthe_node_problems{kind="path_fails"}, "service", "$1", "subject", "(.+)")
+              and on (cluster, service) chinthe_service_up
+          )
+            or group by (cluster, node, vip) (
+              label_replace(chinthe_node_problems{kind=~"path_fails|path_avoided"}, "vip", "$1", "subject", "(.+)")
+                and on (cluster, vip) chinthe_vip_active
+            )
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: 'no chinthe node is scraped'
-          description: "None of the other alerts can fire."
-          runbook_url: RUNBOOK.md#chinthe-metrics-absent
-          dashboard_url: /d/chinthe-cluster
+          summary: '{{ $labels.node }} of {{ $labels.cluster }} reports a failed path check of {{ or $labels.service $labels.vip }}'
+          description: "A node could not serve clients, often because its firewall closes a port. `chinthe status` names the node and the port."
+          runbook_url: RUNBOOK.md#chinthe-path-fails
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
+      - alert: ChintheCheckFlapping
+        expr: |
+          group by (cluster, node, vip, check) (
+            label_replace(chinthe_vip_track_weight{kind="check"}, "check", "$1", "tracked", "(.+)")
+              and on (cluster, node, check) changes(chinthe_check_up[10m]) > 2
+          )
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: 'the check {{ $labels.check }} on {{ $labels.node }} of {{ $labels.cluster }} fails again and again'
+          description: "A VIP tracks it, and its result has changed at least three times in 10 minutes."
+          runbook_url: RUNBOOK.md#chinthe-check-flapping
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipFlapping
+        # Each drain, move, stop and reload can move a VIP away and back.
+        expr: |
+          sum by (cluster, vip) (increase(chinthe_vip_transitions_total{to="active"}[10m]))
+            > on (cluster) group_left () 2.5 + 2 * sum by (cluster) (
+              max by (cluster, node, cause) (increase(chinthe_vip_transitions_total{to!="active",cause=~"drain|moved"}[10m]))
+                or max by (cluster, to) (increase(chinthe_member_transitions_total{to="left"}[10m]))
+                or max by (cluster, result) (increase(chinthe_config_reloads_total{result="success"}[10m]))
+            )
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: 'the holder of {{ $labels.vip }} of {{ $labels.cluster }} changes again and again'
+          description: "There were at least three takeovers within 10 minutes that no operator has caused."
+          runbook_url: RUNBOOK.md#chinthe-vip-flapping
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipNoSpare
+        # Drained nodes count as spares, and so do running nodes that are not scraped.
+        expr: |
+          sum by (cluster, vip) (chinthe_vip_eligible)
+            + on (cluster) group_left () sum by (cluster) (
+              (cluster_node:chinthe_member_up:max == 1 unless on (cluster, node) chinthe_build_info)
+                or cluster_node:chinthe_member_drained:max
+            ) < 2
+            unless on (cluster) chinthe_cluster_expected_members == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: 'no other node could take over {{ $labels.vip }} of {{ $labels.cluster }}'
+          description: "After the next failure it has no holder. `chinthe explain VIP` has the reasons."
+          runbook_url: RUNBOOK.md#chinthe-vip-no-spare
+          dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+
+      # Services
+      - alert: ChintheServiceEmpty
+        # The problem of a single node counts only if that node turns clients away.
+        expr: |
+          group by (cluster, service) (
+            label_replace(chinthe_node_problems{kind="service_without_backend"}, "service", "$1", "subject", "(.+)")
+              and on (cluster, node, service) (
+                chinthe_service_up unless on (cluster, service) chinthe_service_up == 1
+                  or increase(chinthe_service_connections_rejected_total{reason="no_backend"}[5m]) > 0
+              )
+          )
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.service }} of {{ $labels.cluster }} has no usable backend'
+          description: "Its clients are turned away."
+          runbook_url: RUNBOOK.md#chinthe-service-empty
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheServiceSilent
+        expr: max by (cluster, service) (chinthe_service_silent) == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: 'no backend of {{ $labels.service }} of {{ $labels.cluster }} replies to its clients'
+          description: "Each backend has sent no byte to its last ten clients or more. Scanners can cause this on a service without other clients."
+          runbook_url: RUNBOOK.md#chinthe-service-silent
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheConnectionLimit
+        expr: |
+          group by (cluster, node, service) (
+            label_replace(chinthe_node_problems{kind="connection_limit"}, "service", "$1", "subject", "(.+)")
+              or chinthe_node_problems{kind=~"connection_table_full|out_of_resources"}
+          )
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ or $labels.service "the kernel" }} on {{ $labels.node }} of {{ $labels.cluster }} has reached a limit of connections'
+          description: "Further clients wait. `chinthe status` names the limit, and a client that has most of the connections."
+          runbook_url: RUNBOOK.md#chinthe-connection-limit
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheServiceLimitNear
+        # A service without a limit of its own has the node's.
+        expr: |
+          max by (cluster, node, service) (
+            chinthe_service_connections_active
+              / (chinthe_service_connections_limit != ignoring (service) group_left () chinthe_proxy_connections_limit)
+          ) > 0.8
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.service }} on {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its `max_connections`'
+          description: "At the limit new clients have to wait."
+          runbook_url: RUNBOOK.md#chinthe-service-limit-near
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+
+      # Backends
+      - alert: ChintheBackendDown
+        expr: |
+          group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_down"})
+            unless on (cluster, service, backend) chinthe_backend_check_up == 1
+            unless on (cluster, service, backend) chinthe_backend_unavailable == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down'
+          description: "It fails the health checks of all nodes, and no operator has drained it."
+          runbook_url: RUNBOOK.md#chinthe-backend-down
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheBackendUnreachable
+        # An overloaded backend fails the checks of one node and then those of another, so `for` is
+        # long.
+        expr: |
+          group by (cluster, node, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_down"})
+            and on (cluster, service, backend) chinthe_backend_check_up == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down for {{ $labels.node }}, but not for all nodes'
+          description: "The health checks of this node have failed for five minutes, while those of another node have succeeded."
+          runbook_url: RUNBOOK.md#chinthe-backend-unreachable
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheBackendSilent
+        expr: |
+          max by (cluster, service, backend) (chinthe_backend_silent) == 1
+            unless cluster_backend:chinthe_backend_drained:max == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not reply to its clients'
+          description: "It has sent no byte to its last ten clients or more. It still gets new ones."
+          runbook_url: RUNBOOK.md#chinthe-backend-silent
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheBackendRefuses
+        # `for` is longer than the window, so a single burst fires nothing.
+        expr: |
+          sum by (cluster, service, backend) (rate(chinthe_backend_connect_failures_total[3m]))
+            > sum by (cluster, service, backend) (rate(chinthe_backend_connections_total[3m]))
+            unless cluster_backend:chinthe_backend_drained:max == 1
+        for: 4m
+        labels: { severity: warning }
+        annotations:
+          summary: 'most connects to {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} fail'
+          description: "Its clients are tried at another backend."
+          runbook_url: RUNBOOK.md#chinthe-backend-refuses
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheBackendFlapping
+        expr: |
+          min by (cluster, service, backend) (increase(chinthe_backend_transitions_total{to="down"}[15m])) > 6.5
+            unless cluster_backend:chinthe_backend_drained:max == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} goes down again and again'
+          description: "It went down at least seven times in 15 minutes, which is more than deployments explain."
+          runbook_url: RUNBOOK.md#chinthe-backend-flapping
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheLookupFails
+        expr: group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="lookup_fails"})
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: 'the name of {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not resolve'
+          description: "A node uses the last addresses that it has found, but only until its daemon restarts."
+          runbook_url: RUNBOOK.md#chinthe-lookup-fails
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}

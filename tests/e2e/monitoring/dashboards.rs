@@ -37,6 +37,9 @@ const SEEDS: [&str; 2] = ["192.168.56.22", "192.168.56.29"];
 /// Also exports the metrics for dashboards of other programs.
 const COMPAT: &str = "\n[metrics]\nhaproxy_compat = true\nkeepalived_compat = true\n";
 
+/// A check, so that the metric of checks exists.
+const CHECK: &str = "\n[[check]]\nname = \"link\"\ninterface = \"eth1\"\n";
+
 /// The values of the dashboards' variables. Job, cluster and instance are "All".
 const VARIABLES: [(&str, &str); 10] = [
     ("$__interval", "1m"),
@@ -52,7 +55,7 @@ const VARIABLES: [(&str, &str); 10] = [
 ];
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
-    let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}"));
+    let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
     Lab::builder(sandbox)
         .program(CHINTHE)
         .nodes(3)
@@ -155,6 +158,11 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         "max(chinthe_backend_check_up{backend=\"web1\"})",
         0.0,
     )?;
+    sees(
+        "its alert",
+        "count(ALERTS{alertname='ChintheBackendDown'})",
+        1.0,
+    )?;
     scene.lab.web("web1")?.start()?;
     sees(
         "web1 up again",
@@ -163,14 +171,19 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     )?;
     sees(
         "the rules evaluated",
-        "count(cluster_backend:chinthe_backend_fails_clients:bool)",
+        "count(cluster_backend:chinthe_backend_drained:max)",
         2.0,
     )?;
 
-    let alerts = || series("ALERTS", true, began).unwrap_or_default();
+    let missing_seed = format!("ALERTS{{alertname='ChintheNodeDown', node='{}'}}", SEEDS[1]);
+    sees("the missing seed", &format!("count({missing_seed})"), 1.0)?;
+    let others = format!("ALERTS unless {missing_seed}");
+    let alerts = || series(&others, true, began).unwrap_or_default();
     let quiet = scene
         .lab
-        .wait_for("no alert to be left", PATIENCE, || alerts().is_empty());
+        .wait_for("no other alert to be left", PATIENCE, || {
+            alerts().is_empty()
+        });
     quiet.inspect_err(|_| eprintln!("{:?}", alerts()))?;
     let wrong: Vec<String> = boards()?
         .iter()
@@ -604,7 +617,13 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
                 .strip_suffix(" > 0")
                 .filter(|_| may_be_empty)
                 .unwrap_or(query);
-            match series(query, target["instant"] == true, began) {
+            // No fault of this test lasts until its alert fires.
+            let pending = query.replace("alertstate=\"firing\"", "alertstate=\"pending\"");
+            match series(
+                &pending,
+                target["instant"] == true && pending == query,
+                began,
+            ) {
                 Err(error) => wrong.push(format!("{name}: {title}: {error}")),
                 Ok(all) if !all.iter().any(has_number) => {
                     wrong.push(format!("{name}: {title}: nothing: {}", filled(query)));

@@ -1,414 +1,229 @@
-//! One cause fires one alert. Each incident happens to real nodes; their scrapes are recorded and
-//! replayed to the rules with promtool. In the replay each scrape lasts for a minute, so that a
-//! quarter of an hour takes some seconds.
+//! The notifications of each incident. It happens to real nodes, and their scrapes are replayed to
+//! the rules and to Alertmanager. An incident that harms clients or redundancy gives one
+//! notification, two at most, and none of its alerts resolves while it lasts.
+//!
+//! The table has several parts, so that their tests can run side by side.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
-use std::fs;
-use std::io::Write;
+mod faults;
+mod recording;
+
 use std::net::TcpStream;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
 use chinthe_lab::{Node, Sandbox};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::election::wall_clock;
-use crate::support::firewall::drop_packets;
+use self::faults::{ask, ask_and_reset, fail_app2, fail_quiet, only_wait, serve};
+use self::recording::Recording;
+use crate::support::alerting::{Alertmanager, evaluate};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
-use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::reload::{change, with};
 use crate::support::scene::{PATIENCE, VIP};
 use crate::support::stage::{Behaviour, CONFIG, Stage};
 
+const TIMEOUT: Duration = Duration::from_secs(600);
+
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(each_incident_fires_the_alert_of_its_cause_and_routine_work_fires_none)
+    test_fn!(each_fault_of_a_backend_gives_the_notification_of_its_cause)
         .long()
-        .within(Duration::from_secs(900)),
+        .within(TIMEOUT),
+    test_fn!(each_fault_of_a_node_gives_the_notification_of_its_cause)
+        .long()
+        .within(TIMEOUT),
+    test_fn!(each_fault_of_a_vip_or_a_limit_gives_the_notification_of_its_cause)
+        .long()
+        .within(TIMEOUT),
+    test_fn!(routine_work_gives_no_notification)
+        .long()
+        .within(TIMEOUT),
+    test_fn!(healthy_traffic_and_what_no_fact_shows_give_no_notification)
+        .long()
+        .within(TIMEOUT),
     test_fn!(a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_listed)
         .long(),
 ];
 
-const RULES: &str = include_str!("../../../dashboards/rules.yml");
-
-/// What happens, and all alerts that fire: the name, the severity and the other labels.
+/// A name, an addition to the configuration, what happens, and all notifications in the order of
+/// the alphabet. Each has the name and severity of its alerts, and the labels that all of them have.
 type Incident = (
+    &'static str,
     &'static str,
     fn(&mut Recording<'_>) -> Outcome,
     &'static [&'static str],
 );
 
+/// A service with one backend, and without clients of the stage.
+const QUIET: &str = r#"
+[[service]]
+name = "quiet"
+listen = ["192.168.56.69:83"]
+backend = [{ name = "spare", address = "spare.test:83" }]
+"#;
+
+const KERNEL: &str = r#"
+[[service]]
+name = "quiet"
+listen = ["192.168.56.69:83"]
+forward = "kernel"
+backend = [{ name = "app1", address = "192.168.56.11:81" }, { name = "spare", address = "192.168.56.11:83" }]
+"#;
+
+const TRACKED_CHECK: &str = r#"
+[[check]]
+name = "demote"
+file = "/run/chinthe/demote"
+
+[[vip]]
+name = "vi_3"
+address = "192.168.56.71/24"
+interface = "eth1"
+priority = { ha1 = 105, ha2 = 104 }
+track = [{ check = "demote", weight = -10 }]
+"#;
+
 #[rustfmt::skip]
-const INCIDENTS: &[Incident] = &[
-    ("a backend is down", |it| it.set_web("web1", false), &["BackendDown warning service=web backend=web1"]),
-    ("all backends of a service are down", stop_all_backends, &["ServiceEmpty critical service=web"]),
-    ("a backend answers its check with 503", answer_503, &["BackendDown warning service=app backend=app2"]),
-    ("a backend hangs", |it| it.fail_app2(Behaviour::Hangs, "reply_timeout"), &["ConnectionsFail critical service=app backend=app2"]),
-    ("a backend resets", |it| it.fail_app2(Behaviour::Resets, "backend_reset"), &["ConnectionsFail critical service=app backend=app2"]),
-    ("one client floods a service", flood, &["ConnectionLimit critical service=web"]),
-    ("a node loses its power", lose_power, &["NodeDown warning node=ha1"]),
-    ("the network splits", split, &["NetworkSplit warning", "VipTwoHolders critical"]),
-    ("a link flaps", flap, &["VipFlapping warning"]),
-    ("a firewall closes the port on the holder", close_port, &["PathFails warning"]),
-    ("one node has a wrong secret", use_wrong_secret, &["PeerRefused warning"]),
-    ("the clock jumps", set_clock_ahead, &["Problem warning kind=clocks_differ"]),
-    ("files differ", change_one_file, &["ConfigDiffers warning"]),
-    ("a scanner, a drained backend that reboots, and three deployments", work_on_backends, &[]),
-    ("an upgrade, and a drained node that is switched off", work_on_nodes, &[]),
+const BACKENDS: &[Incident] = &[
+    ("a backend is down", "", |it| it.set_web("web1", false), &["BackendDown warning backend=web1 service=web"]),
+    ("all backends of a service are down", "", faults::stop_all_backends, &["ServiceEmpty critical service=web"]),
+    ("a service has no backend, and Prometheus restarts", "", faults::restart_prometheus_without_backends, &["ServiceEmpty critical service=web"]),
+    ("a backend answers its check with 503", "", faults::answer_503, &["BackendDown warning backend=app2 service=app"]),
+    ("a backend is down, and later one of another service", "", faults::stop_a_second_backend, &["BackendDown warning", "BackendDown warning backend=web1 service=web"]),
+    ("a backend hangs", "", |it| fail_app2(it, Behaviour::Hangs), &["BackendSilent warning backend=app2 service=app"]),
+    ("a backend resets", "", |it| fail_app2(it, Behaviour::Resets), &["BackendSilent warning backend=app2 service=app"]),
+    ("the only backend of a quiet service resets each client", QUIET, |it| fail_quiet(it, Behaviour::Resets, ask), &["ServiceSilent critical service=quiet"]),
+    ("the only backend hangs from the daemon's start on", QUIET, |it| fail_quiet(it, Behaviour::Hangs, ask), &["ServiceSilent critical service=quiet"]),
+    ("a backend hangs, and clients give up with a reset", QUIET, |it| fail_quiet(it, Behaviour::Hangs, ask_and_reset), &["ServiceSilent critical service=quiet"]),
+    ("a backend's name doesn't resolve", QUIET, faults::remove_name, &["LookupFails warning backend=spare service=quiet"]),
 ];
 
-fn each_incident_fires_the_alert_of_its_cause_and_routine_work_fires_none(
-    sandbox: Sandbox,
-) -> Outcome {
-    if !is_installed("promtool", "prometheus") || !is_installed("faketime", "faketime") {
+#[rustfmt::skip]
+const NODES: &[Incident] = &[
+    ("a node loses its power", "", faults::lose_power, &["NodeDown warning node=ha1"]),
+    ("a node loses its power, and a backend is down", "", faults::lose_node_and_backend, &["BackendDown warning backend=web1 service=web", "NodeDown warning node=ha1"]),
+    ("a node stays stopped", "", faults::stop_cleanly, &["NodeStopped warning node=ha3"]),
+    ("all nodes are down for over an hour", "", faults::lose_all_power, &["ClusterUnreachable critical"]),
+    ("Prometheus can't reach the holder", "", |it| it.alter_with(faults::hide_holder), &["NodeNotScraped warning node=ha1"]),
+    ("a spare crashes every two minutes", "", faults::crash_repeatedly, &["NodeRestarts warning node=ha3"]),
+    ("one node has a wrong secret", "", faults::use_wrong_secret, &["PeerRefused warning"]),
+    ("one node has another file", "", faults::change_one_file, &["ConfigDiffers warning node=ha3"]),
+    ("the clock jumps", "", faults::set_clock_ahead, &["Problem warning kind=clocks_differ"]),
+    ("IP forwarding is off with kernel forwarding", KERNEL, faults::switch_forwarding_off, &["Problem warning kind=forwarding_missing", "VipNoHolder critical"]),
+];
+
+#[rustfmt::skip]
+const VIPS: &[Incident] = &[
+    ("the network splits", "", faults::split, &["NetworkSplit warning", "VipTwoHolders critical"]),
+    ("a link flaps", "", faults::flap, &["VipFlapping warning"]),
+    ("a tracked check flaps every minute", TRACKED_CHECK, faults::flap_check, &["CheckFlapping warning check=demote node=ha1 vip=vi_3"]),
+    ("a firewall closes the port on the holder", "", faults::close_port, &["PathFails warning node=ha1 vip=vi_1"]),
+    ("a service has no backend, and all firewalls close another port", "", faults::close_port_beside_empty_service, &["ServiceEmpty critical service=web", "VipUnreachable critical service=db vip=vi_2"]),
+    ("another host takes the VIP's address", "", faults::take_address, &["VipUsedElsewhere critical vip=vi_1"]),
+    ("a service is near its `max_connections`", "", faults::approach_limit, &["ServiceLimitNear warning node=ha1 service=web"]),
+    ("a service reaches its `max_connections`", "", faults::flood, &["ConnectionLimit critical node=ha1 service=web"]),
+];
+
+#[rustfmt::skip]
+const ROUTINE: &[Incident] = &[
+    ("a scanner, a drained backend that reboots, and three deployments", "", faults::work_on_backends, &[]),
+    ("an upgrade, and a drained node that is switched off", "", faults::work_on_nodes, &[]),
+    ("a rolling reboot with drains", "", faults::reboot_each_node, &[]),
+    ("a node is replaced at another address", "", faults::replace_node, &[]),
+    ("a second cluster with equal names is added", "", |it| it.alter_with(faults::add_second_cluster), &[]),
+    // This row is the last one, because the second secret outlasts a reboot.
+    ("a rotation of the secret stays half done", "", faults::begin_rotation, &[]),
+];
+
+#[rustfmt::skip]
+const TRAFFIC: &[Incident] = &[
+    ("clients always close with a reset", QUIET, |it| serve(it, Behaviour::Healthy, ask_and_reset), &[]),
+    ("a backend closes connections that were used", QUIET, |it| serve(it, Behaviour::Healthy, ask), &[]),
+    ("a backend closes connections that clients opened in advance", QUIET, |it| serve(it, Behaviour::Closes, only_wait), &[]),
+    ("a backend resets connections after its reply", QUIET, |it| serve(it, Behaviour::ResetsAfterReply, ask), &[]),
+    ("one client of a quiet service fails", QUIET, faults::fail_one_client, &[]),
+    ("a backend is slow to accept and to reply", "", faults::accept_slowly, &[]),
+    ("a backend hangs after its greeting", QUIET, |it| serve(it, Behaviour::HangsAfterGreeting, ask), &[]),
+    ("one of two backends hangs with kernel forwarding", KERNEL, |it| serve(it, Behaviour::Hangs, ask), &[]),
+];
+
+fn each_fault_of_a_backend_gives_the_notification_of_its_cause(sandbox: Sandbox) -> Outcome {
+    assert_notifications(sandbox, BACKENDS)
+}
+
+fn each_fault_of_a_node_gives_the_notification_of_its_cause(sandbox: Sandbox) -> Outcome {
+    assert_notifications(sandbox, NODES)
+}
+
+fn each_fault_of_a_vip_or_a_limit_gives_the_notification_of_its_cause(sandbox: Sandbox) -> Outcome {
+    assert_notifications(sandbox, VIPS)
+}
+
+fn routine_work_gives_no_notification(sandbox: Sandbox) -> Outcome {
+    assert_notifications(sandbox, ROUTINE)
+}
+
+fn healthy_traffic_and_what_no_fact_shows_give_no_notification(sandbox: Sandbox) -> Outcome {
+    assert_notifications(sandbox, TRAFFIC)
+}
+
+fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
+    let programs = [
+        ("promtool", "prometheus"),
+        ("prometheus-alertmanager", "prometheus-alertmanager"),
+        ("faketime", "faketime"),
+        ("nft", "nftables"),
+    ];
+    if !programs
+        .iter()
+        .all(|(program, package)| is_installed(program, package))
+    {
         return Ok(());
     }
     let stage = Stage::start(sandbox)?;
+    let folder = stage.lab.logs();
+    let mut evaluations = Vec::new();
     let mut wrong = Vec::new();
-    for (name, happen, alerts) in INCIDENTS {
+    for (number, (name, addition, happen, _)) in incidents.iter().enumerate() {
         eprintln!("incident: {name}");
-        let mut recording = Recording {
-            stage: &stage,
-            scrapes: Vec::new(),
-            flood: Vec::new(),
-        };
-        recording.record(2);
-        happen(&mut recording)?;
-        recording.record(12);
+        let mut recording = Recording::begin(&stage, &format!("{CONFIG}{addition}"))?;
         wrong.extend(
-            recording
-                .replay(alerts)
+            happen(&mut recording)
                 .err()
                 .map(|error| format!("{name}: {error}")),
         );
-        drop(recording);
-        repair(&stage)?;
+        recording.record(6);
+        let Recording {
+            scrapes, restart, ..
+        } = recording;
+        let file = folder.with_file_name(format!("incident-{number}.yml"));
+        // promtool works while the next incident waits for the nodes.
+        evaluations.push(thread::spawn(move || {
+            let runs = <[_; 2]>::from(scrapes.split_at(restart.unwrap_or(0)));
+            let runs = runs.into_iter().filter(|run| !run.is_empty());
+            runs.map(|run| evaluate(run, &file))
+                .collect::<Result<Vec<_>, _>>()
+        }));
+    }
+    let alertmanager = Alertmanager::start(&folder.with_file_name("alertmanager"))?;
+    let mut histories = Vec::new();
+    for evaluation in evaluations {
+        let runs = evaluation
+            .join()
+            .map_err(|_| "an evaluation has panicked")??;
+        histories.push(runs.into_iter().flatten().collect::<Vec<_>>());
+    }
+    let notifications = alertmanager.play(&histories)?;
+    for (((name, .., expected), sent), history) in
+        incidents.iter().zip(notifications).zip(histories)
+    {
+        if sent != *expected {
+            wrong.push(format!(
+                "{name}: {sent:?}, expected {expected:?}\n  {history:?}"
+            ));
+        }
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
     Ok(())
-}
-
-/// Starts the backends, and reboots all nodes at once, so that they forget the incident.
-fn repair(stage: &Stage) -> Outcome {
-    stage.set_app2(Behaviour::Healthy);
-    ["web1", "web2"]
-        .into_iter()
-        .try_for_each(|web| stage.lab.web(web)?.start())?;
-    stage.lab.machine("web2")?.cut_off(false)?;
-    for node in stage
-        .lab
-        .nodes()
-        .iter()
-        .filter(|node| node.launcher().is_ok())
-    {
-        node.power_off()?;
-    }
-    for node in stage.lab.nodes() {
-        fs::write(node.config(), CONFIG)?;
-        node.power_on()?;
-    }
-    Ok(stage.await_healthy()?)
-}
-
-fn stop_all_backends(it: &mut Recording<'_>) -> Outcome {
-    it.set_web("web1", false)?;
-    it.set_web("web2", false)
-}
-
-fn answer_503(it: &mut Recording<'_>) -> Outcome {
-    it.stage.set_app2(Behaviour::Unavailable);
-    await_problem(&it.stage.lab, "ha1", "backend_down", &["app/app2", "503"])
-}
-
-fn flood(it: &mut Recording<'_>) -> Outcome {
-    let connect = || (0..200).map(|_| TcpStream::connect((VIP, 80))).collect();
-    it.flood = it.stage.lab.machine("web1")?.namespace().within(connect)?;
-    await_problem(&it.stage.lab, "ha2", "connection_limit", &[])
-}
-
-fn lose_power(it: &mut Recording<'_>) -> Outcome {
-    it.stage.lab.node("ha1")?.power_off()?;
-    await_problem(
-        &it.stage.lab,
-        "ha2",
-        "member_lost",
-        &["`ha1` is unreachable"],
-    )
-}
-
-/// Each side keeps a backend, so both hold the VIPs.
-fn split(it: &mut Recording<'_>) -> Outcome {
-    let lab = &it.stage.lab;
-    ["ha1", "web2"]
-        .into_iter()
-        .try_for_each(|name| lab.machine(name)?.cut_off(true))?;
-    it.stage
-        .await_metric("chinthe_vip_active{vip=\"vi_2\"}", 1.0)?;
-    await_problem(lab, "ha1", "member_lost", &["`ha2` is unreachable"])?;
-    await_problem(lab, "ha2", "member_lost", &["`ha1` is unreachable"])
-}
-
-/// The link of the holder fails for a moment, three times.
-///
-/// `vi_1` tracks a service, so its failback can come later than that of `vi_2`. A scrape in between
-/// would stretch that to a minute.
-fn flap(it: &mut Recording<'_>) -> Outcome {
-    let stage = it.stage;
-    let machine = it.stage.lab.machine("ha1")?;
-    let await_both_on = |node: &str| {
-        let series = |vip| format!("chinthe_vip_holder_info{{vip=\"{vip}\",holder=\"{node}\"}}");
-        ["vi_1", "vi_2"]
-            .into_iter()
-            .try_for_each(|vip| stage.await_metric(&series(vip), 1.0))
-    };
-    for _ in 0..3 {
-        machine.unplug()?;
-        await_both_on("ha2")?;
-        machine.plug()?;
-        await_both_on("ha1")?;
-        stage.await_healthy()?;
-        it.record(1);
-    }
-    Ok(())
-}
-
-fn close_port(it: &mut Recording<'_>) -> Outcome {
-    drop_packets(it.stage.lab.machine("ha1")?, "input", "tcp dport 80")?;
-    await_problem(&it.stage.lab, "ha2", "path_avoided", &[])
-}
-
-/// Starts ha3 again, with variables in its environment.
-fn restart_ha3(stage: &Stage, variables: &[(&str, &str)]) -> Outcome {
-    let ha3 = stage.lab.node("ha3")?;
-    ha3.terminate()?;
-    ha3.wait_exit(PATIENCE)?;
-    Ok(ha3.start_with(|command| {
-        command
-            .envs(variables.iter().copied())
-            .args(["run", "--node", "ha3", "--config"])
-            .arg(ha3.config());
-    })?)
-}
-
-fn use_wrong_secret(it: &mut Recording<'_>) -> Outcome {
-    let secret = it.stage.lab.node("ha3")?.secret().with_extension("other");
-    let mut file = fs::OpenOptions::new()
-        .create_new(true)
-        .write(true)
-        .mode(0o600)
-        .open(&secret)?;
-    file.write_all(b"another secret of more than thirty-two bytes")?;
-    restart_ha3(
-        it.stage,
-        &[("CHINTHE_SECRET_FILE", &secret.to_string_lossy())],
-    )?;
-    await_problem(&it.stage.lab, "ha1", "peer_refused", &[])?;
-    await_problem(&it.stage.lab, "ha3", "vip_used_elsewhere", &[])
-}
-
-fn set_clock_ahead(it: &mut Recording<'_>) -> Outcome {
-    let library = wall_clock::library().ok_or("libfaketime is missing")?;
-    let variables = [
-        ("LD_PRELOAD", &*library),
-        ("FAKETIME", "+1h"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
-    restart_ha3(it.stage, &variables)?;
-    await_problem(&it.stage.lab, "ha1", "clocks_differ", &[])
-}
-
-fn change_one_file(it: &mut Recording<'_>) -> Outcome {
-    change(
-        it.stage.lab.node("ha3")?,
-        &with(CONFIG, "max_connections = 50", "max_connections = 60"),
-    )
-    .map(drop)
-}
-
-fn work_on_backends(it: &mut Recording<'_>) -> Outcome {
-    // The service refuses this address. The reset may arrive before `connect` returns.
-    let _ = it
-        .stage
-        .lab
-        .machine("web2")?
-        .namespace()
-        .within(|| TcpStream::connect((VIP, 80)));
-    it.await_count(
-        "chinthe_service_connections_rejected_total{service=\"web\",reason=\"not_allowed\"}",
-    )?;
-    it.stage.operate("drain web/web1")?;
-    it.set_web("web1", false)?;
-    it.record(4);
-    it.set_web("web1", true)?;
-    it.stage.operate("ready web/web1")?;
-    for _ in 0..3 {
-        it.record(1);
-        it.set_web("web2", false)?;
-        it.record(1);
-        it.set_web("web2", true)?;
-    }
-    Ok(())
-}
-
-fn work_on_nodes(it: &mut Recording<'_>) -> Outcome {
-    for node in it.stage.lab.nodes() {
-        node.command().arg("upgrade").succeed()?;
-        it.record(1);
-    }
-    it.stage.operate("drain --node ha1")?;
-    it.record(1);
-    let ha1 = it.stage.lab.node("ha1")?;
-    ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
-    Ok(ha1.machine().remove_interface()?)
-}
-
-/// The values of the series that the rules use, by name with labels.
-type Scrape = BTreeMap<String, String>;
-
-struct Recording<'a> {
-    stage: &'a Stage,
-    /// One for each minute, with all nodes.
-    scrapes: Vec<Scrape>,
-    /// Connections that stay open until the recording ends.
-    flood: Vec<TcpStream>,
-}
-
-impl Recording<'_> {
-    /// Starts or stops a web server, and waits until all nodes have noticed it.
-    fn set_web(&self, name: &str, is_up: bool) -> Outcome {
-        let lab = &self.stage.lab;
-        let web = self.stage.lab.web(name)?;
-        if is_up { web.start() } else { web.stop() }?;
-        let verdict = if is_up { "up" } else { "down" };
-        let series = format!(
-            "chinthe_backend_views{{service=\"web\",backend=\"{name}\",verdict=\"{verdict}\"}}"
-        );
-        let agrees = |node: &Node| node.metric(&series).is_ok_and(|nodes| nodes == Some(3.0));
-        Ok(lab.wait_for(&series, PATIENCE, || lab.nodes().iter().all(agrees))?)
-    }
-
-    fn fail_app2(&self, behaviour: Behaviour, end: &str) -> Outcome {
-        self.stage.set_app2(behaviour);
-        self.await_count(&format!(
-            "chinthe_backend_connections_closed_total{{service=\"app\",backend=\"app2\",end=\"{end}\"}}"
-        ))
-    }
-
-    /// Waits until a counter of ha1 is above 0.
-    fn await_count(&self, series: &str) -> Outcome {
-        let lab = &self.stage.lab;
-        let ha1 = self.stage.lab.node("ha1")?;
-        Ok(lab.wait_for(series, PATIENCE, || {
-            ha1.metric(series).is_ok_and(|count| count > Some(0.0))
-        })?)
-    }
-
-    /// A scrape during a hand-over is left out: the replay would stretch its milliseconds without a
-    /// holder to a minute.
-    fn record(&mut self, minutes: usize) {
-        let scrape_all = || {
-            self.stage
-                .lab
-                .nodes()
-                .iter()
-                .flat_map(scrape)
-                .collect::<Scrape>()
-        };
-        let mut latest = scrape_all();
-        let length = self.scrapes.len() + minutes;
-        let started_at = Instant::now();
-        while self.scrapes.len() < length {
-            assert!(
-                started_at.elapsed() < Duration::from_secs(120),
-                "the holders change in each scrape"
-            );
-            // Each backend gets clients in this time.
-            std::thread::park_timeout(Duration::from_millis(150));
-            let earlier = std::mem::replace(&mut latest, scrape_all());
-            if holders(&earlier).eq(holders(&latest)) {
-                self.scrapes.push(earlier);
-            }
-        }
-    }
-
-    /// Fails unless exactly these alerts have fired at some time.
-    fn replay(&self, alerts: &[&str]) -> Result<String, Box<dyn Error>> {
-        let names: BTreeSet<&String> = self.scrapes.iter().flat_map(Scrape::keys).collect();
-        let series = names.into_iter().map(|name| {
-            let values = self
-                .scrapes
-                .iter()
-                .flat_map(|scrape| [scrape.get(name).map_or("stale", |value| value); 4]);
-            json!({ "series": name, "values": values.collect::<Vec<_>>().join(" ") })
-        });
-        let duration = format!("{}s", 60 * self.scrapes.len() - 15);
-        let query = format!(
-            "group without (alertstate, cluster) (count_over_time(ALERTS{{alertstate='firing'}}[{duration}]))"
-        );
-        let expected: Vec<Value> = alerts
-            .iter()
-            .map(|alert| json!({ "labels": labels(alert), "value": 1 }))
-            .collect();
-        let test = json!({
-            "rule_files": [Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards/rules.yml")],
-            "evaluation_interval": "15s",
-            "tests": [{
-                "interval": "15s",
-                "input_series": series.collect::<Vec<_>>(),
-                "promql_expr_test": [{ "expr": query, "eval_time": duration, "exp_samples": expected }],
-            }],
-        });
-        let file = self.stage.lab.logs().with_file_name("incident.yml");
-        fs::write(&file, test.to_string())?;
-        Ok(Command::new("promtool")
-            .args(["test", "rules"])
-            .arg(file)
-            .succeed()?)
-    }
-}
-
-/// The series that show which nodes hold the VIPs.
-fn holders(scrape: &Scrape) -> impl Iterator<Item = (&String, &String)> {
-    let names = [
-        "chinthe_vip_active{",
-        "chinthe_vip_address_present{",
-        "chinthe_vip_holder_info{",
-    ];
-    scrape
-        .iter()
-        .filter(move |(series, _)| names.iter().any(|name| series.starts_with(name)))
-}
-
-/// An alert of the table in the notation of Prometheus.
-fn labels(alert: &str) -> String {
-    let labels = format!("alertname=Chinthe{}", alert.replacen(' ', " severity=", 1));
-    format!("{{{}\"}}", labels.replace('=', "=\"").replace(' ', "\","))
-}
-
-/// What Prometheus stores after a scrape of the node, as if it had a network of its own for that.
-fn scrape(node: &Node) -> Scrape {
-    let target = format!(
-        "job=\"chinthe\",cluster=\"shop\",node=\"{0}\",instance=\"{0}:7781\"",
-        node.name()
-    );
-    let text = node
-        .metrics()
-        .map_or_else(|_| "up 0".to_owned(), |text| text + "up 1");
-    let samples = text
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| {
-            let (series, value) = line.rsplit_once(' ')?;
-            let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-            RULES
-                .contains(name)
-                .then(|| (format!("{name}{{{target},{labels}"), value.to_owned()))
-        });
-    samples.collect()
 }
 
 fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_listed(
@@ -424,7 +239,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
             .map(|output| output.stdout)
             .unwrap_or_default()
     };
-    assert!(status(ha1).starts_with(b"Clients are served by `ha1`. No problems.\n"));
+    assert!(status(ha1).starts_with(b"`ha1` holds `vi_1`, `vi_2`. No problems are known.\n"));
 
     let client = lab
         .machine("web1")?
@@ -461,7 +276,8 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
 
     stage.set_app2(Behaviour::Hangs);
     let fails = |node: &Node| {
-        status(node).starts_with(b"Some clients of `app` are not served.\ndegraded: `app/app2` ")
+        status(node)
+            .starts_with(b"`ha1` holds `vi_1`, `vi_2`. There is 1 problem.\ndegraded: `app/app2` ")
     };
     lab.wait_for("all nodes to report the backend", 4 * PATIENCE, || {
         lab.nodes().iter().all(fails)

@@ -3,6 +3,7 @@
 
 pub(crate) mod active_cluster;
 mod admission;
+pub(crate) mod alerting;
 pub(crate) mod browser;
 pub(crate) mod cluster;
 pub(crate) mod firewall;

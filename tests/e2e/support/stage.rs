@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use chinthe_lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox};
+use socket2::SockRef;
 
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
@@ -73,12 +74,20 @@ pub(crate) enum Behaviour {
     Resets,
     /// It replies after 300 ms.
     Slow,
+    /// It closes a connection without waiting for a request, as a web server does with an unused one.
+    Closes,
+    /// It resets a connection after the reply, as a server does that gets a TLS alert after its close.
+    ResetsAfterReply,
+    /// It sends a greeting, as a mail server does, and nothing after that.
+    HangsAfterGreeting,
 }
 
 pub(crate) struct Stage {
     // Dropped before the lab, because they run on its machines.
     _clients: [Client; 2],
     app2: Arc<Mutex<Behaviour>>,
+    /// The server at 192.168.56.11:83, which no service of [`CONFIG`] has.
+    spare: Arc<Mutex<Behaviour>>,
     pub(crate) lab: Lab,
 }
 
@@ -108,6 +117,7 @@ impl Stage {
         listen("web1", 81, Behaviour::Healthy)?;
         listen("web1", 82, Behaviour::Unavailable)?;
         let app2 = listen("web2", 81, Behaviour::Healthy)?;
+        let spare = listen("web1", 83, Behaviour::Healthy)?;
         let interval = Duration::from_millis(50);
         let timeout = Duration::from_secs(2);
         let client = |port| {
@@ -120,6 +130,7 @@ impl Stage {
         let stage = Self {
             _clients: [client(80)?, client(81)?],
             app2,
+            spare,
             lab,
         };
         stage.await_healthy()?;
@@ -138,6 +149,10 @@ impl Stage {
 
     pub(crate) fn set_app2(&self, behaviour: Behaviour) {
         *self.app2.lock().unwrap_or_else(PoisonError::into_inner) = behaviour;
+    }
+
+    pub(crate) fn set_spare(&self, behaviour: Behaviour) {
+        *self.spare.lock().unwrap_or_else(PoisonError::into_inner) = behaviour;
     }
 
     /// Runs a command of chinthe on ha2.
@@ -161,6 +176,13 @@ impl Stage {
 }
 
 fn serve(mut stream: TcpStream, behaviour: Behaviour) -> io::Result<()> {
+    if behaviour == Behaviour::Closes {
+        return Ok(());
+    }
+    if behaviour == Behaviour::HangsAfterGreeting {
+        stream.write_all(b"220 ready\r\n")?;
+        return io::copy(&mut stream, &mut io::sink()).map(drop);
+    }
     let mut request = [0; 1024];
     let length = stream.peek(&mut request)?;
     let is_check = request.starts_with(b"GET /health");
@@ -173,6 +195,7 @@ fn serve(mut stream: TcpStream, behaviour: Behaviour) -> io::Result<()> {
         Behaviour::Unavailable => return stream.write_all(b"HTTP/1.0 503 Unavailable\r\n\r\n"),
         Behaviour::Hangs if !is_check => return io::copy(&mut stream, &mut io::sink()).map(drop),
         Behaviour::Slow if !is_check => thread::park_timeout(Duration::from_millis(300)),
+        Behaviour::ResetsAfterReply => SockRef::from(&stream).set_linger(Some(Duration::ZERO))?,
         _ => {}
     }
     stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 4\r\n\r\napp\n")
