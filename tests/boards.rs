@@ -198,13 +198,11 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
                     .skip(1)
                     .filter_map(|rest| rest.split('}').next());
                 for selector in selectors {
-                    for matcher in [
-                        "job=~\"$job\"",
-                        "cluster=~\"$cluster\"",
-                        "instance=~\"$instance\"",
-                    ] {
+                    for label in ["job", "cluster", "instance"] {
+                        let matcher = format!("{label}=~\"${label}");
                         assert!(
-                            selector.contains(matcher),
+                            selector.contains(&matcher)
+                                || is_excepted(&format!("target-{label}-rule"), title),
                             "{file}: {title}: no {matcher} in {query}"
                         );
                     }
@@ -444,8 +442,15 @@ fn links_pass_only_variables_that_their_dashboard_has() {
 
 /// `chinthe_node_problems` has no notes, and `chinthe_problems` has.
 #[test]
-fn notes_fire_no_alert() {
+fn notes_fire_no_alert_and_colour_no_tile() {
     assert!(!RULES.contains("chinthe_problems"));
+    let boards = boards();
+    let tile = panels(&boards["cluster"])
+        .find(|panel| panel["title"] == "Problems")
+        .expect("it is there");
+    let query = text(&tile["targets"][0]["expr"]);
+    let (count, _) = query.split_once(" or 0 * ").expect("it has a default");
+    assert!(!count.contains("chinthe_problems"), "{query}");
 }
 
 #[test]

@@ -54,7 +54,7 @@ async function query(target, view) {
   const rateInterval = Math.max(view.step + SCRAPE_INTERVAL, 4 * SCRAPE_INTERVAL);
   const step = target.interval === '$__rate_interval' ? rateInterval : view.step;
   const values = { ...view.variables, __rate_interval: `${rateInterval}s`, __range: `${Math.round(view.to - view.from)}s` };
-  const expression = target.expr.replace(/\$(\w+)/g, (_, name) => values[name] ?? '.+');
+  const expression = target.expr.replace(/\$(\w+)/g, (word, name) => values[name] ?? (name === '1' ? word : '.+'));
   const aligned = (time) => Math.floor(time / step) * step;
   const [path, times] = target.instant
     ? ['query', { time: view.to }]
@@ -77,10 +77,11 @@ async function frames(panel, view) {
     const series = results[index];
     if (format === 'table' && series.length) {
       const labels = [...new Set(series.flatMap((one) => Object.keys(one.labels).sort()))];
+      const column = (value) => series.flatMap((one) => one.times.map((_, index) => value(one, index)));
       return [[
-        { name: 'Time', type: 'time', values: series.map((one) => one.times[0]) },
-        ...labels.map((name) => ({ name, type: 'string', values: series.map((one) => one.labels[name] ?? '') })),
-        { name: withData > 1 ? `Value #${refId}` : 'Value', type: 'number', values: series.map((one) => one.numbers[0]) },
+        { name: 'Time', type: 'time', values: column((one, index) => one.times[index]) },
+        ...labels.map((name) => ({ name, type: 'string', values: column((one) => one.labels[name] ?? '') })),
+        { name: withData > 1 ? `Value #${refId}` : 'Value', type: 'number', values: column((one, index) => one.numbers[index]) },
       ]].map((fields) => grafana.createDataFrame({ refId, fields }));
     }
     return series.map(({ labels, step, times, numbers }) => {
@@ -102,7 +103,9 @@ function tiles(panel, data, fieldConfig) {
 function table(data) {
   const fields = data[0]?.fields ?? [];
   const cell = (field, row) => {
-    const { text, colour } = shown(field.display(field.values[row]));
+    const { text: spaced, colour } = shown(field.display(field.values[row]));
+    // A browser shows several spaces as one.
+    const text = spaced.replace(/ +/g, ' ');
     return field.config.custom.cellOptions.type === 'color-text' ? { text, colour } : { text };
   };
   return {
@@ -114,16 +117,17 @@ function table(data) {
 
 // The series in the legend of a graph, or the rows of a timeline. A point without a value is a gap.
 function lines(data, view) {
-  return data.filter((frame) => !frame.fields[1].config.custom.hideFrom?.legend).map((frame) => {
+  const shownFields = data.flatMap((frame) => frame.fields.slice(1).map((field, index) => ({ frame, field, index })));
+  return shownFields.filter(({ field }) => !field.config.custom.hideFrom?.legend).map(({ frame, field, index: column }) => {
     const range = { refFieldPseudoMin: view.from * 1000, refFieldPseudoMax: view.to * 1000 };
-    const [time, { values }] = grafana.applyNullInsertThreshold({ frame, ...range }).fields;
-    const field = frame.fields[1];
+    const [time, ...fields] = grafana.applyNullInsertThreshold({ frame, ...range }).fields;
+    const { values } = fields[column];
     return {
       name: grafana.getFieldDisplayName(field, frame, data),
       colour: field.display(0).color,
       isNegative: field.config.custom.transform === 'negative-Y',
       format: (value) => shown(field.display(value)),
-      points: values.map((value, index) => [time.values[index] / 1000, Number.isFinite(value) ? value : null]),
+      points: values.map((value, index) => [time.values[index] / 1000, Number.isFinite(value) || typeof value === 'string' ? value : null]),
     };
   });
 }

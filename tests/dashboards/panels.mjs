@@ -2,8 +2,8 @@
 //
 // 1. `web/web1` dies, and `app/app2` replies after 300 ms.
 // 2. ha1 loses its power, and ha2 takes over. ha1 boots, and gets the VIPs back.
-// 3. An operator drains ha2.
-// 4. ha3 loses its power, and `app/app2` resets its clients.
+// 3. An operator drains ha2, and `app/app2` resets its clients.
+// 4. ha3 loses its power.
 //
 //   node tests/dashboards/panels.mjs FROM TO        (in seconds of the Unix epoch)
 
@@ -43,11 +43,10 @@ await tile('cluster', 'Services down', 'green 0');
 await tile('cluster', 'Nodes down', 'red 1');
 await tile('cluster', 'Backends down', 'orange 1');
 await tile('cluster', 'VIPs without a spare', 'orange 2');
-await tile('service', 'Backends usable', 'green 100%');
+await tile('service', 'Backends up', 'green 100%');
 await tile('failover', 'Held by', 'blue ha1');
-const tileColour = ({ tiles }) => word(tiles[0]).split(' ')[0];
-await expect('cluster', 'stat', 'Failed connections', tileColour, 'red');
-await expect('service', 'stat', 'Failed connections', tileColour, 'red');
+await tile('cluster', 'Turned away', 'green 0 c/s');
+await tile('service', 'Silent backends', 'orange 1');
 
 // The cells of these columns, in sorted rows.
 const table = (board, title, names, expected) => expect(board, 'table', title, ({ hiddenFrames, columns, rows }) => {
@@ -55,6 +54,10 @@ const table = (board, title, names, expected) => expect(board, 'table', title, (
   return hiddenFrames ? 'several frames' : rows.map(cells).sort();
 }, expected);
 await table('cluster', 'Nodes', ['node', 'state', 'VIPs held'], ['ha1, green up, 2', 'ha2, orange drain, 0', 'ha3, red down, ']);
+await table('cluster', 'Firing alerts', ['severity', 'alert', 'object'], [
+  'orange warning, ChintheBackendDown, web web1', 'orange warning, ChintheBackendSilent, app app2', 'orange warning, ChintheNodeDown, ha3',
+]);
+await expect('cluster', 'table', 'Nodes', ({ columns, rows }) => rows[0][columns.indexOf('configuration')].text.length, 8);
 await table('cluster', 'Holders now', ['vip', 'holder'], ['vi_1, ha1', 'vi_2, ha1']);
 await table('cluster', "Each node's view of each backend", ['backend', 'ha2'], [
   'app/app1, green up', 'app/app2, green up', 'db/primary, green up', 'db/replica, blue other role', 'web/web1, red down', 'web/web2, green up',
@@ -67,12 +70,18 @@ const timeline = (board, title, row, expected, changes) => expect(board, 'state-
   const states = bars.filter((bar, index) => bar !== 'gap' || index === bars.length - 1);
   return states.filter((state, index) => state !== states[index - 1]);
 }, expected, changes);
-await timeline('cluster', 'Holders', 'vi_1 on ha2', ['dark-blue –', 'green holds', 'dark-blue –']);
-await timeline('cluster', 'Holders', 'vi_1 on ha3', ['dark-blue –', 'gap']);
+await expect('cluster', 'state-timeline', 'Holders', ({ series }) => series.map(({ name }) => name).sort(), ['vi_1', 'vi_2']);
+// A scrape can fall into a takeover.
+const holders = ({ series }) => [...new Set(series[0].bars.map(word))].filter((bar) => bar !== 'red none' && bar !== 'gap');
+await expect('cluster', 'state-timeline', 'Holders', holders, ['green ha1', 'green ha2']);
+const lastHolder = ({ series }) => word(series[0].bars.at(-1));
+await expect('cluster', 'state-timeline', 'Holders', lastHolder, 'green ha1');
+await expect('cluster', 'state-timeline', 'Holders', lastHolder, 'gray no data', { to: to + 600, step: 5 });
 await timeline('service', 'Which backends are used', 'web/web1 on ha2', ['green used', 'red out'], { from: from - 3, variables: { service: 'web' } });
 await timeline('node', 'VIPs', 'vi_1 on ha3', ['blue backup', 'gap']);
 await timeline('node', 'Administrative state', 'ha2', ['green ready', 'orange drain']);
 await timeline('failover', 'State on each node', 'ha3', ['blue backup', 'gap']);
+await expect('failover', 'state-timeline', 'State on each node', ({ series }) => word(series[1].bars.at(-1)), 'orange drained');
 await timeline('failover', 'The address in each kernel', 'ha2', ['dark-blue –', 'green has it', 'dark-blue –']);
 await timeline('failover', 'The holder according to each node', 'ha2: ha2', ['green holds', 'gap']);
 
@@ -82,12 +91,12 @@ const peaks = (pattern) => ({ series }) => Object.fromEntries(series.filter(({ n
 // Each step puts the events at other places between the points of a graph.
 for (const step of [1, 2, 3, 4, 5]) {
   const changes = { step, from: from - step };
-  await expect('cluster', 'timeseries', 'Takeovers by cause', (shown) => Object.values(peaks(/^vi_1: (?!vacant)/)(shown)), [1, 1], changes);
-  await expect('cluster', 'timeseries', 'Reloads, starts and backends', peaks(/web1 down|ha1/), { 'ha1 started': 1, 'web/web1 down': 1 }, changes);
+  await expect('cluster', 'state-timeline', 'Changes and problems', (shown) => Object.values(peaks(/^vi_1 taken over: (?!vacant)/)(shown)), [1, 1], changes);
+  await expect('cluster', 'state-timeline', 'Changes and problems', peaks(/web1 down|ha1/), { 'ha1 started': 1, 'web/web1 down': 1 }, changes);
 }
 const above = (limit) => (shown) => Object.entries(peaks(/./)(shown)).filter(([, value]) => value > limit).map(([name]) => name);
 await expect('service', 'timeseries', 'Time to the first byte by backend', above(0.25), ['app/app2']);
-await expect('service', 'timeseries', 'Failed connections by backend', above(2), ['app/app2 backend_reset']);
+await expect('service', 'timeseries', 'Resets and endings without a reply', above(2), ['app/app2 backend_reset']);
 await expect('cluster', 'timeseries', 'New connections', ({ series }) => series.map(({ name }) => name).sort(), ['app', 'web']);
 
 // An hour later Prometheus has no data.

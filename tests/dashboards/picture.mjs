@@ -11,6 +11,8 @@ import { show, theme } from './grafana.mjs';
 const [WIDTH, ROW, HEADER, AXIS] = [1440, 34, 44, 64];
 // Only the top of a dashboard is drawn, up to this row of the grid.
 const LAST_ROW = 45;
+// The height of a time axis.
+const TIMES = 16;
 
 const { background, border, text: ink } = theme.colors;
 const STYLE = `
@@ -21,7 +23,7 @@ const STYLE = `
   section:not(.row) { background: ${background.primary}; border: 1px solid ${border.weak}; }
   .tile { flex: 1; display: grid; place-items: center; font-size: 26px; white-space: nowrap; }
   table { border-collapse: collapse; }
-  th, td { padding: 4px 8px; max-width: 160px; overflow: hidden; text-overflow: ellipsis; white-space: nowrap; text-align: left; }
+  th, td { padding: 4px 8px; white-space: nowrap; text-align: left; }
   tr { border-bottom: 1px solid ${border.weak}; }
   svg { flex: none; fill: ${ink.primary}; font-size: 11px; }`;
 
@@ -37,25 +39,39 @@ function table(_, { columns, rows }) {
   return `<table><tr>${columns.map((name) => `<th>${escape(name)}`).join('')}${rows.map((row) => `<tr>${cells(row)}`).join('')}</table>`;
 }
 
-function timeline(_, { series }, { width, height, position }) {
-  const [left, band] = [2 * AXIS, height / series.length];
+// The times of a view in UTC, about one for each 150 pixels.
+function timeAxis({ width, position, view }, left, y) {
+  const count = Math.max(2, Math.floor((width - left) / 150));
+  return Array.from({ length: count + 1 }, (_, index) => {
+    const time = view.from + (index * (view.to - view.from)) / count;
+    const anchor = { 0: 'start', [count]: 'end' }[index] ?? 'middle';
+    const text = new Date(time * 1000).toISOString().slice(11, 19);
+    return `<text x="${position(time, left)}" y="${y}" text-anchor="${anchor}" fill="${ink.secondary}">${text}</text>`;
+  }).join('');
+}
+
+function timeline(panel, { series }, area) {
+  const { width, height, position } = area;
+  const left = Math.max(AXIS, ...series.map(({ name }) => 16 + 6.5 * name.length));
+  const band = (height - TIMES) / series.length;
   const rows = series.map(({ name, bars }, row) => {
     const label = (x, text) => `<text x="${x}" y="${band * (row + 0.5) + 4}">${escape(text)}</text>`;
     return label(0, name) + bars.map(({ from, text, colour }, index) => {
       const [start, end] = [position(from, left), bars[index + 1] ? position(bars[index + 1].from, left) : width];
-      const bar = `<rect x="${start}" width="${end - start}" y="${band * row}" height="${band - 2}" fill="${colour}" opacity="0.75"/>`;
-      return colour ? bar + (end - start > 50 ? label(start + 4, text) : '') : '';
+      const bar = `<rect x="${start}" width="${Math.max(1, end - start - panel.fieldConfig.defaults.custom.lineWidth)}" y="${band * row}" height="${band - 2}" fill="${colour}" opacity="0.75"/>`;
+      return colour ? bar + (end - start > 50 && panel.options.showValue !== 'never' ? label(start + 4, text) : '') : '';
     }).join('');
   });
-  return `<svg width="${width}" height="${height}">${rows.join('')}</svg>`;
+  return `<svg width="${width}" height="${height}">${rows.join('')}${timeAxis(area, left, height - 2)}</svg>`;
 }
 
-function graph(panel, { series }, { width, height, position }) {
+function graph(panel, { series }, area) {
+  const { width, height, position } = area;
   if (!series.length) return `<div class="tile" style="font-size:14px">${panel.fieldConfig.defaults.noValue ?? 'No data'}</div>`;
   const { lineInterpolation, showPoints } = panel.fieldConfig.defaults.custom;
   const signed = ({ isNegative }, value) => (isNegative ? -value : value);
   const values = series.flatMap((one) => one.points.map(([, value]) => signed(one, value ?? 0)));
-  const [low, high, bottom] = [Math.min(0, ...values), Math.max(...values) || 1, height - 44];
+  const [low, high, bottom] = [Math.min(0, ...values), Math.max(...values) || 1, height - 44 - TIMES];
   const y = (value) => bottom - ((value - low) / (high - low)) * (bottom - 8);
   const axis = [low, high].map((value) =>
     `<path d="M${AXIS},${y(value)}H${width}" stroke="${border.weak}"/><text y="${y(value) + 4}">${series[0].format(value).text}</text>`);
@@ -70,7 +86,8 @@ function graph(panel, { series }, { width, height, position }) {
     return `<path d="${path.join('')}" fill="none" stroke="${one.colour}" stroke-width="${thickness}" stroke-linecap="round"/>`;
   });
   const legend = series.map(({ name, colour }) => `<span style="color:${colour}">━</span>&nbsp;${escape(name)}`);
-  return `<svg width="${width}" height="${bottom + 8}">${axis.join('')}${paths.join('')}</svg><div>${legend.join(' &nbsp; ')}</div>`;
+  axis.push(timeAxis(area, AXIS, bottom + TIMES));
+  return `<svg width="${width}" height="${bottom + 8 + TIMES}">${axis.join('')}${paths.join('')}</svg><div>${legend.join(' &nbsp; ')}</div>`;
 }
 
 const DRAWINGS = { stat: tiles, table, 'state-timeline': timeline, timeseries: graph };
@@ -85,7 +102,7 @@ export async function draw(board, view, file) {
     const [width, height] = [(w * WIDTH) / 24 - 24, h * ROW - 40];
     const position = (time, left) => left + Math.max(0, (time - view.from) / (view.to - view.from)) * (width - left);
     const place = `left:${(x * WIDTH) / 24 + 3}px;top:${HEADER + y * ROW}px;width:${width + 18}px;height:${height + 34}px`;
-    const content = panel.type === 'row' ? '' : DRAWINGS[panel.type](panel, await show(panel, view), { width, height, position });
+    const content = panel.type === 'row' ? '' : DRAWINGS[panel.type](panel, await show(panel, view), { width, height, position, view });
     html += `<section class="${panel.type}" style="${place}"><h2>${escape(panel.title)}</h2>${content}</section>`;
   }
   const directory = mkdtempSync(join(tmpdir(), 'chinthe-picture-'));

@@ -224,9 +224,16 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
         targets(ha2).is_ok_and(|all| all.len() == 3)
     })?;
     let scrape = scrape_configuration(ha2)?;
+    // The alerts of this history fire after seconds.
+    let rules = lab.logs().with_file_name("rules.yml");
+    let text = fs::read_to_string(root().join("dashboards/rules.yml"))?;
+    fs::write(
+        &rules,
+        with(&with(&text, "for: 1m", "for: 1s"), "for: 2m", "for: 2s"),
+    )?;
     let _prometheus = Prometheus::start(
         &lab.logs().with_file_name("prometheus"),
-        &format!("{QUICK}{scrape}"),
+        &format!("{QUICK}rule_files: ['{}']\n{scrape}", rules.display()),
     )?;
     // Each state lasts for six scrapes, which is longer than the window of a rate.
     let lasts = |query: &str| {
@@ -244,11 +251,12 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     lasts("up{node='ha1'} == 0")?;
     ha1.power_on()?;
     stage.await_metric("chinthe_vip_active{vip=\"vi_1\"}", 0.0)?;
+    stage.set_app2(Behaviour::Resets);
     stage.operate("drain --node ha2")?;
     lasts("chinthe_node_admin_state{state='drain'} == 1")?;
     ha3.power_off()?;
-    stage.set_app2(Behaviour::Resets);
     lasts("up{node='ha3'} == 0")?;
+    lasts("ALERTS{alertname='ChintheBackendSilent'}")?;
     let times = [began, Instant::now()].map(seconds_ago);
     Command::new("node")
         .arg(root().join("tests/dashboards/panels.mjs"))
@@ -352,7 +360,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     ];
     let well = well.map(|title| format!("cluster: {title}"));
     let mut well: Vec<_> = well.iter().map(|title| (title.as_str(), "green")).collect();
-    well.push(("service: Backends usable", "green"));
+    well.push(("service: Backends up", "green"));
     sees("sum(chinthe_ready)", 2.0)?;
     sees("count(up{job='other'})", 2.0)?;
     sees(
