@@ -201,7 +201,7 @@ fn status_of_a_healthy_cluster_exits_with_0() {
     assert_eq!(exit_status(&output), 0, "{output:?}");
     assert!(
         text.starts_with(
-            "`ha1` holds `vi_1`. No problems are known.\n\ncluster myweb, seen from ha1 (ready), quorum none\n"
+            "`ha1` has no VIP. No problems are known.\n\ncluster myweb, seen from ha1 (ready), quorum none\n"
         ),
         "{text}"
     );

@@ -1164,6 +1164,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.drain_timeout",
     "service.forward",
     "service.path_check",
+    "service.replies",
     "service.send_proxy",
     "service.max_rate_per_source",
     "service.timeout.check",

@@ -725,7 +725,7 @@ fn describe_failure(
     };
     let connect_hint = |hint| {
         if is_reached_elsewhere {
-            "other nodes reach it: look at this node's routes, and at the firewalls on the way"
+            "other nodes reach it: look at this node's routes, at the firewalls on the way, and at whether the backend is overloaded"
         } else {
             hint
         }

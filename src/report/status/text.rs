@@ -630,31 +630,45 @@ myweb                                                     3
             let backend = &mut status.services[0].backends[0];
             backend.connections_total = Some(10 * times);
             let traffic = backend.traffic.get_or_insert_default();
-            traffic.endings[chinthe_proxy::Ending::Normal as usize] = 7 * times;
-            traffic.endings[chinthe_proxy::Ending::NoReply as usize] = 3 * times;
+            traffic.endings[chinthe_proxy::Ending::BackendReset as usize] = 7 * times;
+            traffic.unanswered = 3 * times;
             traffic.bytes.received = 400 * times;
             traffic.bytes.sent = 3_000_000 * times;
             traffic.replies = times;
             traffic.reply_microseconds = 1000 * times * times;
+            status.services[0].traffic.rejected[chinthe_proxy::Rejection::NoBackend as usize] =
+                70 * times;
             status
         };
-        let row = |text: String| {
-            let line = text
+        let rows = |text: String| -> Vec<String> {
+            let table = text
                 .lines()
-                .find(|line| line.starts_with("myweb/web1"))
-                .expect("there is a row");
-            line.split_whitespace().collect::<Vec<_>>().join(" ")
+                .skip_while(|line| !line.starts_with("THROUGH THIS NODE"));
+            table
+                .skip(1)
+                .take(2)
+                .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+                .collect()
         };
         assert_eq!(
-            row(render(&with_traffic(2))),
-            "myweb/web1 20 6 800 B 6.0 MB 2.0 ms"
+            rows(render(&with_traffic(2))),
+            [
+                "myweb 0 140 - - 0 B 0 B -",
+                "myweb/web1 20 - 6 14 800 B 6.0 MB 2.0 ms"
+            ]
         );
         let live = super::render(
             &with_traffic(2),
             Some((&with_traffic(1), Duration::from_secs(2))),
             200,
         );
-        assert_eq!(row(live), "myweb/web1 2 5.0 1.5 200 B 1.5 MB 3.0 ms");
+        assert_eq!(
+            rows(live),
+            [
+                "myweb 3 0.0 35.0 - 0 B 0 B -",
+                "myweb/web1 2 5.0 - 1.5 200 B 1.5 MB 3.0 ms"
+            ]
+        );
     }
 
     #[test]

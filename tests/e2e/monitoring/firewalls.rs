@@ -23,12 +23,12 @@ const DOCKER: &str = "iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N 
     iptables -A FORWARD -o docker0 -j DOCKER; iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
     iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -j ACCEPT";
 
-fn forwarded() -> ConfigSource {
+fn forwarded() -> String {
     let (cluster, _) = POST.split_once("[[service]]").expect("it has a service");
-    ConfigSource::Text(format!(
+    format!(
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\nforward = 'kernel'\n\
         backend = [{{ name = 'web1', address = '192.168.56.11:80' }}, {{ name = 'web2', address = '192.168.56.12:80' }}]\n"
-    ))
+    )
 }
 
 fn shell(node: &Node, script: &str) -> Outcome {
@@ -71,9 +71,14 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
     if !is_installed("iptables", "iptables") {
         return Ok(());
     }
+    // `doctor` would wait for the answer of another node.
+    let alone = forwarded()
+        .replace(", \"192.168.56.22\"", "")
+        .replace("ha2 = \"192.168.56.22\"\n", "")
+        .replace(", ha2 = 100", "");
     let lab = scene::post(sandbox)
         .nodes(1)
-        .config(forwarded())
+        .config(ConfigSource::Text(alone))
         .without_daemons()
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -130,7 +135,9 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
 }
 
 fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).config(forwarded()).start()?;
+    let lab = scene::post(sandbox)
+        .config(ConfigSource::Text(forwarded()))
+        .start()?;
     let ha2 = lab.node("ha2")?;
     await_none(&lab, &["ha1", "ha2"])?;
     shell(ha2, &chain("drop", "ct state established accept"))?;

@@ -120,7 +120,9 @@ fn two_holders_of_one_vip_are_a_conflict() {
     );
     let page = render(&status);
     assert!(
-        page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"),
+        page.contains(
+            "conflict\" title=\"base priority 101\" data-label=\"vi_1\"><b>103</b> holder"
+        ),
         "{page}"
     );
     assert!(page.contains("several nodes hold"), "{page}");
@@ -139,7 +141,7 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
         .insert("ha2".into(), Verdict::Down);
     let page = render(&status);
     assert!(
-        page.contains("<td class=\"odd\"><span class=\"bad\">down</span></td>"),
+        page.contains("<td class=\"odd\" data-label=\"ha2\"><span class=\"bad\">down</span></td>"),
         "{page}"
     );
     assert!(!page.contains("cluster: up"), "{page}");

@@ -288,6 +288,8 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_backend_connections_active", "gauge"),
         ("chinthe_backend_connect_failures_total", "counter"),
         ("chinthe_backend_bytes_total", "counter"),
+        ("chinthe_backend_silent", "gauge"),
+        ("chinthe_service_silent", "gauge"),
         ("chinthe_service_up", "gauge"),
         ("chinthe_service_backends", "gauge"),
         ("chinthe_proxy_connections_limit", "gauge"),
