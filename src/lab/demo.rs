@@ -83,9 +83,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
         .count();
     println!();
     if delayed > 0 {
-        println!(
-            "{delayed} requests began during an interruption, and waited a second until TCP repeated their first packet."
-        );
+        println!("{delayed} requests began in an interruption: TCP repeated them after a second.");
     }
     let answered = client.total().answered();
     let failed = client.total().failed();

@@ -150,10 +150,7 @@ fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messag
     let has_events = |kind| {
         matches!(
             kind,
-            ProblemKind::NodeStarting
-                | ProblemKind::BackendDown
-                | ProblemKind::CheckFails
-                | ProblemKind::MemberLost
+            ProblemKind::NodeStarting | ProblemKind::BackendDown | ProblemKind::MemberLost
         )
     };
     let mut present = Messages::new();

@@ -67,7 +67,7 @@ fn a_killed_daemon_loses_the_vip_at_once(sandbox: Sandbox) -> Outcome {
     scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.kill9_daemon()
     })?;
-    assert!(!has_vip(scene.lab.machine("ha1")?));
+    scene::assert_released(&scene.lab, scene.lab.machine("ha1")?)?;
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 

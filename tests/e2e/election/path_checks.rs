@@ -159,7 +159,7 @@ fn a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_of
     };
     lab.nodes()
         .iter()
-        .try_for_each(|node| drop_packets(node.machine(), "forward", ""))?;
+        .try_for_each(|node| drop_packets(node.machine(), "forward", "tcp dport 80"))?;
     for node in ["ha1", "ha2"] {
         await_problem(
             &lab,

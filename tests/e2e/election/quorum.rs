@@ -82,7 +82,7 @@ fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sa
     let scene = start(sandbox, "")?;
     let ha1 = scene.node("ha1")?;
     scene.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
-    assert!(!has_vip(ha1.machine()));
+    scene::assert_released(&scene.lab, ha1.machine())?;
     scene.lab.wait_for("ha1 to say why", PATIENCE, || {
         ha1.log_text()
             .contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")

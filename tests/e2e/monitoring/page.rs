@@ -132,6 +132,7 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
         "the title to show the new holder",
         "document.title.startsWith('! vi_1 on ha2')",
     )?;
+    assert_nothing_is_cut_off(&browser)?;
     take_pictures(&browser)?;
     assert_no_errors(&browser)
 }
@@ -290,6 +291,22 @@ fn without_scripts_it_shows_tables_and_reloads_itself(sandbox: Sandbox) -> Outco
     assert_eq!(shown("#controls")?, false, "actions need a script");
     let refresh = "document.querySelector('meta[http-equiv=refresh]')?.content === '5'";
     browser.wait_for("the automatic reload", refresh)
+}
+
+/// No table and no other part of the page has to be scrolled sideways, on a desk or on a phone.
+fn assert_nothing_is_cut_off(browser: &Browser) -> Outcome {
+    for width in [1400, 500] {
+        let metrics =
+            json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
+        browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
+        let fits = format!(
+            "innerWidth === {width} && [...document.querySelectorAll('html, .wide')].every((it) => it.scrollWidth <= it.clientWidth)"
+        );
+        browser.wait_for(&format!("the page to fit into {width} pixels"), &fits)?;
+    }
+    browser
+        .devtools("Emulation.clearDeviceMetricsOverride", &json!({}))
+        .map(drop)
 }
 
 /// Takes screenshots with the buttons for operators.

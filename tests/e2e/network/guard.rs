@@ -50,7 +50,7 @@ fn a_guard_that_hangs_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome
     lose_guard(&scene, "ha1", Signal::STOP)?;
     // The new guard works: it removes the VIP of a killed daemon.
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    assert!(!has_vip(scene.lab.machine("ha1")?));
+    scene::assert_released(&scene.lab, scene.lab.machine("ha1")?)?;
     Ok(())
 }
 

@@ -80,7 +80,7 @@ fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) 
         ha1.remove_address(scene::VIP)?;
         ha1.remove_address(ha1.address())
     })?;
-    assert!(!has_vip(ha1));
+    scene::assert_released(&scene.lab, ha1)?;
     scene.moves_to("ha1", |_| ha1.add_address(ha1.address(), 24))?;
     scene.await_home()?;
     scene.assert_one_answerer();

@@ -166,7 +166,7 @@ fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
         &lab,
         1,
         "error",
-        "node `ha2`, 192.168.56.22 has another secret",
+        "refuses the messages of `ha2` (192.168.56.22): it has another secret",
     )
 }
 
@@ -191,7 +191,7 @@ fn a_clock_that_is_wrong_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
         &lab,
         1,
         "error",
-        "the clocks of node `ha2` and this host differ by 1h",
+        "the clocks of `ha1` and `ha2` differ by 60 min",
     )
 }
 
@@ -323,5 +323,5 @@ fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
             .arg(ha2.config());
     })?;
     lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
-    assert_finds(&lab, 1, "error", "has the same name as this node, `ha1`")
+    assert_finds(&lab, 1, "error", "has the same name as `ha1`")
 }

@@ -56,7 +56,8 @@ fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
         "listener_missing",
         &["`myweb`", "0.0.0.0:80 is in use"],
     )?;
-    assert!(!is_ready(ha1) && !has_vip(ha1.machine()));
+    assert!(!is_ready(ha1));
+    scene::assert_released(&scene.lab, ha1.machine())?;
     ha1.command().arg("reload").succeed()?;
     let daemon = ha1.daemon()?;
     drop(other_program);

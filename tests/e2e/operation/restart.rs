@@ -119,7 +119,7 @@ fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     scene.moves_within(scene::HANG, "ha2", |lab| lab.node("ha1")?.stop_daemon())?;
-    assert!(!has_vip(ha1.machine()), "its guard lets go");
+    scene::assert_released(&scene.lab, ha1.machine())?;
     // The VIP stays where it is for the 20 seconds.
     let until = Instant::now() + Duration::from_secs(20);
     scene.lab.wait_for(

@@ -267,6 +267,20 @@ pub(crate) fn transitions(node: &Node) -> Result<f64, LabError> {
     sum(node, "chinthe_vip_transitions_total", &["vip=\"vi_1\""])
 }
 
+/// Asserts that a machine has the VIP on no network, and waits until it has it nowhere. For a moment
+/// the address stays hidden on the loopback interface, so that the resets for its clients can leave.
+pub(crate) fn assert_released(lab: &Lab, machine: &Machine) -> Result<(), LabError> {
+    let listing = machine
+        .command("ip")
+        .args(["-brief", "address", "show", "to", &VIP.to_string()])
+        .succeed()?;
+    assert!(
+        listing.lines().all(|line| line.starts_with("lo ")),
+        "{listing}"
+    );
+    lab.wait_for("the hidden address to go", PATIENCE, || !has_vip(machine))
+}
+
 /// Whether the machine has the VIP. Only local addresses can be bound.
 pub(crate) fn has_vip(machine: &Machine) -> bool {
     has_address(machine, VIP.into())
