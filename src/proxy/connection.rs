@@ -807,7 +807,9 @@ impl Connection {
                 self.exchange = Exchange::Requested;
             }
         }
-        self.reply = self.reply.after(bytes);
+        if self.reply != Reply::Received {
+            self.reply = relay.count_reply(self.reply, bytes);
+        }
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);
         if let Some(record) = &mut self.record {

@@ -90,7 +90,8 @@ pub struct BackendCounters {
     /// TCP connections that have ended.
     #[serde(rename = "ends")]
     pub endings: Counts<Ending, { Ending::VARIANTS.len() }>,
-    /// TCP connections that have sent the backend something, and have ended without a byte from it.
+    /// TCP connections that have sent the backend something, and that either side has ended without a
+    /// byte from it. The number falls if a backend replies after the client has ended its stream.
     pub unanswered: u64,
     /// TCP connections on which the backend has sent a first byte.
     pub replies: u64,
@@ -279,7 +280,7 @@ pub(super) struct WorkerBackendCounters {
     pub(super) received: Count,
     pub(super) sent: Count,
     endings: [Count; Ending::VARIANTS.len()],
-    unanswered: Count,
+    pub(super) unanswered: Count,
     replies: Count,
     reply_nanoseconds: Count,
 }

@@ -41,17 +41,22 @@ pub(super) enum Reply {
     NotAsked,
     /// Only the client has sent bytes.
     Awaited,
+    /// The client has ended its stream, too. It has probably given up, and a backend that hangs would
+    /// keep the connection open until a timeout. So the connection already counts as unanswered.
+    Missed,
     /// The backend has sent bytes.
     Received,
 }
 
 impl Reply {
     /// The state after these bytes were relayed.
-    pub(super) fn after(self, bytes: Bytes) -> Self {
+    pub(super) fn after(self, bytes: Bytes, has_client_ended: bool) -> Self {
         match self {
             _ if bytes.sent > 0 => Self::Received,
-            Self::NotAsked if bytes.received > 0 => Self::Awaited,
-            _ => self,
+            Self::NotAsked if bytes.received == 0 => self,
+            Self::NotAsked | Self::Awaited if has_client_ended => Self::Missed,
+            Self::NotAsked | Self::Awaited => Self::Awaited,
+            Self::Missed | Self::Received => self,
         }
     }
 }

@@ -57,6 +57,19 @@ impl Relay {
         self.download.is_ending() && !self.upload.is_ending()
     }
 
+    /// Returns the state of the reply after these bytes, and counts its change.
+    pub(super) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
+        let after = before.after(bytes, self.upload.is_ending());
+        let unanswered = &self.counters.backend.unanswered;
+        match (before == Reply::Missed, after == Reply::Missed) {
+            (false, true) => unanswered.add(1),
+            // Some clients end their stream after the request, and then wait for the reply.
+            (true, false) => unanswered.subtract_one(),
+            _ => {}
+        }
+        after
+    }
+
     pub(super) fn count_first_byte(&self, waited: Duration) {
         self.counters.backend.count_first_byte(waited);
     }

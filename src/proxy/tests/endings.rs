@@ -467,3 +467,29 @@ fn the_list_has_each_open_connection_once_with_its_backend_and_bytes() {
     expected.sort();
     assert_eq!(listed, expected);
 }
+
+#[test]
+fn a_client_that_gives_up_counts_as_unanswered_at_once_unless_a_reply_follows() {
+    let (backend, connections) = Backend::manual();
+    let service = Service::start(&[(backend.address, 1)]);
+    let unanswered = || service.backend_counters(0).unanswered;
+    drop(service.connect());
+    drop(connections.recv_timeout(LONG).unwrap());
+    service.wait_until_idle();
+    assert_eq!(unanswered(), 0, "the client has sent nothing");
+
+    let mut client = service.connect();
+    let mut server = connections.recv_timeout(LONG).unwrap();
+    client.write_all(b"request").unwrap();
+    client.shutdown(std::net::Shutdown::Write).unwrap();
+    wait_until(|| unanswered() == 1);
+    server.write_all(b"late").unwrap();
+    wait_until(|| unanswered() == 0);
+
+    let mut client = service.connect();
+    let mut server = connections.recv_timeout(LONG).unwrap();
+    client.write_all(b"?").unwrap();
+    server.read_exact(&mut [0]).unwrap();
+    reset(client);
+    wait_until(|| unanswered() == 1);
+}
