@@ -8,30 +8,21 @@ use crate::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
-    Ok(if report(arguments, &[])? {
+    Ok(if report(arguments)? {
         ExitCode::from(FAILED)
     } else {
         ExitCode::SUCCESS
     })
 }
 
-/// Prints the findings, and returns whether one is an error. The firewall also has to admit the TCP
-/// ports in `further_ports`.
-pub(super) fn report(
-    arguments: &HostArguments,
-    further_ports: &[u16],
-) -> Result<bool, ErrorReport> {
+/// Prints the findings, and returns whether one is an error.
+pub(super) fn report(arguments: &HostArguments) -> Result<bool, ErrorReport> {
     let (config, lints) = config::load(&arguments.config)?;
     print_error(&config::warnings(
         &arguments.config.display().to_string(),
         &lints,
     ));
-    let findings = doctor::examine(
-        &arguments.config,
-        config,
-        arguments.node.as_deref(),
-        further_ports,
-    )?;
+    let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;
     let report: String = findings
         .iter()
         .map(|finding| format!("{finding}\n"))

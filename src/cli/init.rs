@@ -81,16 +81,11 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
         "wrote the configuration to `{}`\n\n",
         file.display()
     ))?;
-    let local_ports: Vec<_> = listeners(arguments)?
-        .iter()
-        .filter(|_| arguments.backend.is_empty())
-        .map(SocketAddr::port)
-        .collect();
     let host = HostArguments {
         config: file.clone(),
         node: None,
     };
-    let has_error = super::doctor::report(&host, &local_ports)?;
+    let has_error = super::doctor::report(&host)?;
     if node == *first && arguments.node.len() > 1 {
         let words = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
         let secret_file = secret_file.display();

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-use super::{Case, Finding, commands_hint, in_parallel};
-use chinthe_config::{Announce, Forward};
+use super::{Case, Finding, Level, commands_hint, in_parallel};
+use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind};
 use chinthe_report::status::Status;
 use chinthe_wire::{beacon, tunnel};
 
@@ -40,7 +40,42 @@ struct Firewall {
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    check_ports(case, &needed_ports(case))
+    let needed = needed_ports(case);
+    let mut findings = check_ports(case, &needed);
+    let checked = &checked_ports(case) - &needed;
+    if !checked.is_empty() {
+        let closed = check_ports(case, &checked)
+            .into_iter()
+            .filter(|finding| finding.level >= Level::Warning);
+        findings.extend(closed.map(|finding| {
+            let message = format!(
+                "{}; a `[[check]]` tests it, so clients may need it",
+                finding.message
+            );
+            Finding::warning(message, finding.hint)
+        }));
+    }
+    findings
+}
+
+/// The ports of this host to which a `[[check]]` only connects, if there is no service. `init` writes
+/// such checks for a program on the nodes. But the port of a check need not be one for clients.
+fn checked_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
+    let checks = case
+        .config
+        .checks
+        .iter()
+        .filter(|_| case.config.services.is_empty());
+    let ports = checks.filter_map(|check| match &check.kind {
+        CheckKind::Server(server)
+            if server.kind == HealthCheckKind::Tcp
+                && server.address.is_none_or(|ip| ip.is_loopback()) =>
+        {
+            server.port
+        }
+        _ => None,
+    });
+    ports.map(|port| ("tcp", port)).collect()
 }
 
 /// Whether these ports are open.
@@ -77,7 +112,6 @@ pub(super) fn check_ports(case: &Case, needed: &BTreeSet<(&'static str, u16)>) -
 pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
     let config = &case.config;
     let mut ports = BTreeSet::from([("udp", chinthe_peers::PORT)]);
-    ports.extend(case.further_ports.iter().map(|port| ("tcp", *port)));
     ports.extend(config.vips.iter().map(|vip| match vip.announce {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),

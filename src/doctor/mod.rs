@@ -155,8 +155,6 @@ struct Case {
     status: Option<Status>,
     interfaces: Vec<Interface>,
     peers: Vec<Peer>,
-    /// TCP ports of programs on this host that the configuration doesn't name.
-    further_ports: Vec<u16>,
 }
 
 /// A hint with commands to copy, each on a line of its own.
@@ -189,7 +187,6 @@ impl Case {
             status: running_daemon(&config, &identity),
             interfaces: config::interfaces::list(),
             peers: Vec::new(),
-            further_ports: Vec::new(),
             config,
             identity,
         };
@@ -228,10 +225,8 @@ pub(crate) fn examine(
     file: &Path,
     config: Config,
     node: Option<&str>,
-    further_ports: &[u16],
 ) -> Result<Vec<Finding>, Failure> {
     let mut case = Case::new(file, config, node)?;
-    case.further_ports = further_ports.into();
     let secret = config::read_secret(&case.secret_file);
     case.peers = peers::contact(&case, secret.as_ref().ok());
     let checks: [fn(&Case) -> Vec<Finding>; 14] = [

@@ -145,7 +145,7 @@ fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sa
     let lab = scene::post(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let rules = "table inet host { chain input { type filter hook input priority 0; policy drop; \
-                 udp dport 7780-7781 accept; tcp dport 8080 accept; }; }";
+                 udp dport 7780 accept; tcp dport 8080 accept; }; }";
     ha1.machine().command("nft").arg(rules).succeed()?;
     let printed = init(
         ha1,
