@@ -22,13 +22,19 @@ pub(super) fn run(
     let before = is_local
         .then(|| admin::fetch_status(&target).ok())
         .flatten();
+    let reminder = |name| {
+        format!(
+            "note: `{name}` is left out; copy the file to it before it starts, or it serves with the old one\n"
+        )
+    };
+    let reminders: String = without.iter().map(reminder).collect();
     let scope = if cluster {
         ReloadScope::Cluster { without }
     } else {
         ReloadScope::Node
     };
     let reloaded = admin::reload(&target, token.as_deref(), &scope)?;
-    print(&summary(&reloaded))?;
+    print(&(summary(&reloaded) + &reminders))?;
     match before {
         Some((_, before)) => print(&firewall_findings(&node.target.config, &reloaded, &before)),
         None => Ok(()),
@@ -80,6 +86,10 @@ fn summary(
     } else {
         changed.join(", ")
     };
+    let differing = others.iter().filter(|(_, other)| *other != config);
+    let differing = differing.map(|(node, _)| {
+        format!("note: `{node}` still has another configuration; copy the file to it\n")
+    });
     let others = others
         .iter()
         .map(|(node, config)| format!("also reloaded: {node} (config {config:.8})\n"));
@@ -90,7 +100,7 @@ fn summary(
     });
     format!(
         "reloaded: {changes} (config {config:.8})\n{}",
-        others.chain(notes).collect::<String>()
+        others.chain(differing).chain(notes).collect::<String>()
     )
 }
 
