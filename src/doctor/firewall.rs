@@ -68,7 +68,7 @@ fn checked_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         .filter(|_| case.config.services.is_empty());
     let ports = checks.filter_map(|check| match &check.kind {
         CheckKind::Server(server)
-            if server.kind == HealthCheckKind::Tcp
+            if server.kind == HealthCheckKind::Connect
                 && server.address.is_none_or(|ip| ip.is_loopback()) =>
         {
             server.port
