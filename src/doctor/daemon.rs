@@ -1,8 +1,8 @@
 //! What the daemon of this node reports.
 
-use super::{Case, Finding};
+use super::{Case, Finding, Level};
 use chinthe_core::Verdict;
-use chinthe_report::status::ProblemText;
+use chinthe_report::status::{ProblemKind, ProblemText};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let Some(status) = &case.status else {
@@ -32,13 +32,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     );
     for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
-        findings.push(
-            ProblemText {
-                message,
-                ..problem.clone()
-            }
-            .into(),
-        );
+        let mut finding = Finding::from(ProblemText {
+            message,
+            ..problem.clone()
+        });
+        // An error would send the operator to the firewall of the wrong host.
+        if problem.kind == ProblemKind::ForwardingBlocked && !problem.nodes.contains(&status.node) {
+            finding.level = Level::Warning;
+        }
+        findings.push(finding);
     }
     findings
 }
