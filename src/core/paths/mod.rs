@@ -139,7 +139,7 @@ pub struct Host {
     /// For each address of a VIP with a ring: the own address from which this node can check it,
     /// and whether there is a default route.
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
-    /// See [`Abilities::default_routes`].
+    /// See [`Abilities::default_routes`](crate::Abilities::default_routes).
     pub default_routes: u8,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,
