@@ -147,7 +147,9 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
         .args(["prometheus-config", "--config"])
         .arg(ha1.config())
         .succeed()?;
-    let settings = format!("global: {{ evaluation_interval: 2s }}\nrule_files: ['{rules}']\n{job}");
+    let settings = format!(
+        "global: {{ scrape_interval: 2s, evaluation_interval: 2s }}\nrule_files: ['{rules}']\n{job}"
+    );
     await_none(&lab, &["ha1", "ha2"])?;
     let _prometheus = Prometheus::start(&lab.logs().join("prometheus"), &settings)?;
     lab.wait_for("the first scrapes", 2 * PATIENCE, || {

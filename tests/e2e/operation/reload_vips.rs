@@ -63,7 +63,11 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
-    let original = file(ha1)?;
+    // A hundred reloads can take longer than the default timeouts, which would end the idle sessions.
+    let timeouts = "name = \"sessions\"\ntimeout = { client = '10m', server = '10m' }";
+    let original = file(ha1)?.replace("name = \"sessions\"", timeouts);
+    change(ha1, &original)?;
+    change(ha2, &original)?;
     let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
     let larger = with_second_vip(&original) + service;
     if reloads >= 100 {
