@@ -6,8 +6,9 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use chinthe_lab::{Lab, Node, Sandbox};
+use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::beside_haproxy::Database;
@@ -20,6 +21,9 @@ use crate::support::servers::{as_postgres, postgres_programs};
 
 /// Longer than the default of `timeout.client` and `timeout.server`.
 const IDLE_SECONDS: u32 = 52;
+
+/// A little more than twice the `loop_wait` of the recipe.
+const TWO_ROUNDS: Duration = Duration::from_secs(5);
 
 /// Starts etcd and Patroni, but no daemon. Also returns the directory of psql. `None` if the test
 /// can't run here.
@@ -194,7 +198,15 @@ pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: San
             primary.name(),
         ]);
         patronictl.succeed()?;
-        await_roles(&lab).map(drop)
+        // Patroni notices only in its next rounds that the replicas were disconnected. Until it has
+        // chosen a synchronous one again, it would replace no dead primary.
+        wait_for("a lasting synchronous replica", || {
+            let [_, synchronous, _] = await_roles(&lab)?;
+            let is_lost = holds_within(TWO_ROUNDS, || !has_role(synchronous, "synchronous"));
+            (!is_lost)
+                .then_some(())
+                .ok_or("the roles have changed".into())
+        })
     })?;
     // The replicas can exchange their roles during the restart.
     let [primary, standby, other] =
