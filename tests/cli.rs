@@ -154,10 +154,14 @@ impl Daemon for TestDaemon {
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
-        self.reload(operator, false)
+        self.reload(operator, chinthe_report::admin::ReloadScope::Node)
     }
 
-    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(
+        &self,
+        _operator: String,
+        _scope: chinthe_report::admin::ReloadScope,
+    ) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
             Ok(Reloaded {
                 config: "5f2c00ab12345678".into(),
@@ -197,7 +201,7 @@ fn status_of_a_healthy_cluster_exits_with_0() {
     assert_eq!(exit_status(&output), 0, "{output:?}");
     assert!(
         text.starts_with(
-            "Clients are served by `ha1`. No problems.\n\ncluster myweb, seen from ha1 (ready), quorum none\n"
+            "`ha1` has no VIP. No problems are known.\n\ncluster myweb, seen from ha1 (ready), quorum none\n"
         ),
         "{text}"
     );

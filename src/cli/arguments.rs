@@ -36,13 +36,14 @@ pub(super) struct Arguments {
 pub(super) enum Command {
     /// Write the first configuration and the secret of a node, and check the host
     #[command(after_help = "\
-Run the same command on every node. Begin with the first `--node`: it creates the secret. The other nodes read the secret from a \
+Run the same command on every node. Begin with the first `--node`: it creates the secret, unless standard input has one. The other nodes read the secret from a \
 prompt or from standard input. No file is overwritten.
 Exit status: 0 the files are written, even if the check of the host finds errors; 1 they are not.
 
 Examples:
   sudo chinthe init --vip 192.0.2.69 --node ha1=192.0.2.21 --node ha2=192.0.2.22
-  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --backend web1")]
+  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --backend web1
+  sudo chinthe init --vip 10.0.0.9 --node a=10.0.0.1 --listen 80 --listen 443")]
     Init(InitArguments),
     /// Run the daemon
     #[command(after_help = "\
@@ -126,16 +127,16 @@ Examples:
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
 A backend: open connections and health checks continue.
-A node: other nodes take over its VIPs, and the command returns when they have. Open connections continue on the drained \
-node until they end, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
+A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
+continue on the drained node: those of services and at `local_ports`, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
 Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drained.
 
 Examples:
   chinthe drain myweb/web1 --for 30m
-  chinthe drain --node ha1")]
-    Drain(StateArguments),
+  chinthe drain --node ha1 --wait")]
+    Drain(DrainArguments),
     /// Like drain, and stop the health checks of the backend
     #[command(after_help = "\
 A backend: open connections continue.
@@ -146,7 +147,7 @@ A node: the same as `chinthe drain --node`.
 Examples:
   chinthe maint myweb/web1 --for 30m
   chinthe maint --node ha1")]
-    Maint(StateArguments),
+    Maint(DrainArguments),
     /// End drain or maint
     #[command(after_help = "\
 For a node, the command returns when the node can hold VIPs again and has those that return to it.
@@ -177,15 +178,19 @@ Examples:
     Move(MoveArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
-It copies no file: each node reads its own. If a file has mistakes, nothing changes. A dead node prevents `--cluster`, unless the new file removes it or changes its address.
+It copies no file: each node reads its own. If a file has mistakes, nothing changes. A dead node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
 
 Examples:
   chinthe reload                # this node
-  chinthe reload --cluster      # all nodes, or none")]
+  chinthe reload --cluster      # all nodes, or none
+  chinthe reload --cluster --without ha3")]
     Reload {
         /// Check the file on every node, then reload all nodes or none
         #[arg(long)]
         cluster: bool,
+        /// Leave this node out; it needs the file and a reload of its own later
+        #[arg(long, value_name = "NODE", requires = "cluster", value_delimiter = ',')]
+        without: Vec<String>,
         #[command(flatten)]
         node: ChangeArguments,
     },
@@ -266,9 +271,9 @@ pub(super) struct InitArguments {
     /// A load balancer node; once for each. The first one is the preferred holder of the VIP
     #[arg(long, value_name = "NAME=ADDRESS", required = true, value_parser = parse_node)]
     pub(super) node: Vec<(String, IpAddr)>,
-    /// The TCP port for clients; without it, the nodes only provide the VIP
-    #[arg(long, value_name = "[ADDRESS:]PORT", requires = "backend")]
-    pub(super) listen: Option<String>,
+    /// A TCP port for clients; once for each. Without `--backend`, it is that of a program on the nodes, which is then checked
+    #[arg(long, value_name = "[ADDRESS:]PORT")]
+    pub(super) listen: Vec<String>,
     /// A server that gets connections; once for each. The default port is that of `--listen`
     #[arg(long, value_name = "HOST[:PORT]", requires = "listen")]
     pub(super) backend: Vec<String>,
@@ -436,6 +441,15 @@ pub(super) struct StateArguments {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct DrainArguments {
+    #[command(flatten)]
+    pub(super) state: StateArguments,
+    /// Return only when the node's open connections have ended
+    #[arg(long, conflicts_with = "backend")]
+    pub(super) wait: bool,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct WeightArguments {
     /// One backend, or `*/BACKEND` for the backends of this name in all services
     #[arg(value_name = "SERVICE/BACKEND")]
@@ -566,8 +580,8 @@ mod tests {
         let Ok(Command::Drain(drain)) = parse("chinthe drain myweb/web1 --for 30m") else {
             panic!("a valid command")
         };
-        assert_eq!(drain.backend.as_deref(), Some("myweb/web1"));
-        assert_eq!(drain.common.duration.as_deref(), Some("30m"));
+        assert_eq!(drain.state.backend.as_deref(), Some("myweb/web1"));
+        assert_eq!(drain.state.common.duration.as_deref(), Some("30m"));
         assert!(parse("chinthe maint --node ha1 --admin http://ha2:7781 --token-file t").is_ok());
         assert_eq!(
             parse("chinthe ready").err(),

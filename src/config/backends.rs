@@ -1,10 +1,12 @@
 //! Backends.
 
+use std::time::Duration;
+
 use chinthe_core::{BackendAddress, BackendId, BackendSettings};
 use chinthe_wire::backend_id;
 
 use super::file::Section;
-use super::health_check::{self, HealthCheck};
+use super::health_check::{self, HealthCheck, HealthCheckKind};
 use super::options as key;
 use super::report::Findings;
 use super::resolve::unique_names;
@@ -50,10 +52,21 @@ impl Backend {
                 .max(check.interval_fast)
                 + check.connect_timeout.unwrap_or_default()
                 + check.timeout,
+            verdict_time: if check.kind == HealthCheckKind::None {
+                Duration::ZERO
+            } else {
+                let pause = check.interval.max(check.interval_fast);
+                (pause + check.connect_timeout.unwrap_or(check.timeout)) * check.fall
+            },
             rise: check.rise,
             fall: check.fall,
             slow_start: check.slow_start,
             has_agent: check.agent.is_some() || check.drain_status.is_some(),
+            has_no_check: check.kind == HealthCheckKind::None,
+            weight: self.weight,
+            is_backup: self.backup,
+            max_connections: self.max_connections,
+            proxy_header: self.proxy_header,
         }
     }
 }

@@ -407,8 +407,10 @@ settings! {
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
     VIP_TRACK_REVERSE: bool = "vip.track.reverse", Kind::Flag, Default("false"), Reload,
         "Swap healthy and not healthy.";
+    VIP_LOCAL_PORTS: Vec<u16> = "vip.local_ports", Kind::List(&Kind::Integer(1, 65535)), Commented("[80, 443]"), Reload,
+        "TCP ports of programs on the nodes that may serve on several nodes at once, such as nginx or haproxy. Their connections continue on the old node after a planned move. Those of all other local programs get a reset. Never list a broker or a database.";
     VIP_DRAIN_TIMEOUT: Duration = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
-        "When the virtual IP moves as planned, the open connections of other programs on the old node, such as nginx or a database, continue for this time. \"0s\" resets them at once, and so does a failed check in `track`. A service has its own `drain_timeout`.";
+        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
         "Routes that a node has while it has the virtual IP. An IPv4 route has the virtual IP as its source address. keepalived: `virtual_routes`.";
     VIP_ROUTES_TO: Destination = "vip.routes.to", Kind::Destination, Required("\"default\""), Reload,
@@ -462,6 +464,8 @@ settings! {
         "Serve the port at the virtual IPs only, and leave it to another program at all other addresses. That program may listen on 0.0.0.0. Default: true if a backend with the same port has the address or the name of a node.";
     SERVICE_PATH_CHECK: bool = "service.path_check", Kind::Flag, Default("true"), Reload,
         "Other nodes connect to the service as clients do: through each virtual IP, and at the backups' own addresses. A holder that they don't reach hands its virtual IP over. Set it to false if a firewall admits clients but not nodes.";
+    SERVICE_REPLIES: bool = "service.replies", Kind::Flag, Default("true"), Reload,
+        "Whether the backends reply to their clients. The status reports a backend that has sent nothing to the last 10 clients. Set it to false for a protocol without replies, such as syslog.";
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
@@ -495,7 +499,7 @@ settings! {
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total.";
+        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total. If another backend could replace them, they are repeated until the health check has had the time to decide.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the client.";
     SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_core::Balance;
 use chinthe_core::ServiceId;
 use chinthe_wire::service_id;
 use ipnet::IpNet;
@@ -35,6 +36,8 @@ pub struct Service {
     pub keep_port: bool,
     /// Whether other nodes connect to it as clients do.
     pub path_check: bool,
+    /// Whether its backends send anything to their clients.
+    pub replies: bool,
     /// What clients speak.
     pub transport: Transport,
     /// Who forwards its connections.
@@ -105,29 +108,6 @@ pub enum Forward {
     Kernel,
 }
 
-/// `service.balance`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Balance {
-    /// In turn, by weight.
-    #[default]
-    RoundRobin,
-    /// To the backend with the fewest open connections for its weight.
-    LeastConnections,
-    /// Those of one client address to the same backend.
-    Source,
-    /// To the first backend that has not reached its limit.
-    First,
-    /// To the better one of two random backends.
-    Random,
-}
-
-impl Balance {
-    /// Whether the method compares the backends' open connections.
-    pub const fn compares_connections(self) -> bool {
-        matches!(self, Self::LeastConnections | Self::Random)
-    }
-}
-
 /// `service.log`
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConnectionLog {
@@ -138,15 +118,6 @@ pub enum ConnectionLog {
     Connections,
     /// A line for each finished connection in `HAProxy`'s format.
     Tcplog,
-}
-
-/// `service.send_proxy`: the version of the PROXY protocol
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProxyHeader {
-    /// A line of text.
-    V1,
-    /// A binary header.
-    V2,
 }
 
 /// `service.timeout`
@@ -173,6 +144,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         listeners: Vec::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
         path_check: section.get(key::SERVICE_PATH_CHECK),
+        replies: section.get(key::SERVICE_REPLIES),
         transport: section.get(key::SERVICE_PROTOCOL),
         forward: forward(section),
         balance: section.get(key::SERVICE_BALANCE),
@@ -371,7 +343,7 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
                 findings.problem(&service.span_of(key), message, REMOVE_ONE);
             }
         }
-        if service.get(key::SERVICE_BALANCE) != Balance::RoundRobin {
+        if !service.get(key::SERVICE_BALANCE).follows_cycle() {
             let message = "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }

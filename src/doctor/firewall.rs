@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-use super::{Case, Finding, in_parallel};
-use chinthe_config::{Announce, Forward};
+use super::{Case, Finding, Level, commands_hint, in_parallel};
+use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind};
+use chinthe_report::status::Status;
 use chinthe_wire::{beacon, tunnel};
 
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
@@ -39,6 +40,46 @@ struct Firewall {
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
+    let needed = needed_ports(case);
+    let mut findings = check_ports(case, &needed);
+    let checked = &checked_ports(case) - &needed;
+    if !checked.is_empty() {
+        let closed = check_ports(case, &checked)
+            .into_iter()
+            .filter(|finding| finding.level >= Level::Warning);
+        findings.extend(closed.map(|finding| {
+            let message = format!(
+                "{}; a `[[check]]` tests it, so clients may need it",
+                finding.message
+            );
+            Finding::warning(message, finding.hint)
+        }));
+    }
+    findings
+}
+
+/// The ports of this host to which a `[[check]]` only connects, if there is no service. `init` writes
+/// such checks for a program on the nodes. But the port of a check need not be one for clients.
+fn checked_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
+    let checks = case
+        .config
+        .checks
+        .iter()
+        .filter(|_| case.config.services.is_empty());
+    let ports = checks.filter_map(|check| match &check.kind {
+        CheckKind::Server(server)
+            if server.kind == HealthCheckKind::Connect
+                && server.address.is_none_or(|ip| ip.is_loopback()) =>
+        {
+            server.port
+        }
+        _ => None,
+    });
+    ports.map(|port| ("tcp", port)).collect()
+}
+
+/// Whether these ports are open.
+pub(super) fn check_ports(case: &Case, needed: &BTreeSet<(&'static str, u16)>) -> Vec<Finding> {
     if !rustix::process::geteuid().is_root() {
         return vec![Finding::skipped(
             "only root can read the firewall",
@@ -60,22 +101,23 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             )
         }
     };
-    let needed = needed_ports(case);
     firewalls
         .iter()
-        .map(|firewall| firewall.judge(&needed))
+        .map(|firewall| firewall.judge(needed))
         .collect()
 }
 
 /// The ports at which packets from other machines arrive. Those of `forward = "kernel"` pass the
 /// forward chain instead.
-fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
+pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
     let config = &case.config;
     let mut ports = BTreeSet::from([("udp", chinthe_peers::PORT)]);
     ports.extend(config.vips.iter().map(|vip| match vip.announce {
         Announce::Arp => ("udp", beacon::PORT),
         Announce::Route => ("udp", tunnel::PORT),
     }));
+    let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
+    ports.extend(local_ports.map(|port| ("tcp", *port)));
     ports.extend(
         config
             .admin
@@ -96,6 +138,24 @@ fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
         ports.extend(public.map(|address| (protocol, address.port())));
     }
     ports
+}
+
+/// Whether a node with this status needs a port. The ports of the cluster itself count as needed.
+pub(super) fn was_needed(status: &Status, protocol: &str, port: u16) -> bool {
+    let proxied = status
+        .services
+        .iter()
+        .filter(|service| !service.is_forwarded);
+    let mut listen = proxied.flat_map(|service| &service.listen);
+    let is_of_cluster = [chinthe_peers::PORT, beacon::PORT, tunnel::PORT].contains(&port);
+    let is_local = protocol == "tcp"
+        && status
+            .vips
+            .iter()
+            .any(|vip| vip.local_ports.contains(&port));
+    is_of_cluster
+        || is_local
+        || listen.any(|known| known.protocol == protocol && known.ports.contains(&port))
 }
 
 impl Firewall {
@@ -136,10 +196,7 @@ impl Firewall {
                 Some("# Add the same rules to /etc/nftables.conf, for the next boot.".into())
             }
         });
-        let hint = format!(
-            "to open the ports, run:\n           {}",
-            commands.join("\n           ")
-        );
+        let hint = commands_hint("to open the ports", &commands);
         if self.has_other_rules {
             return Finding::warning(
                 format!(

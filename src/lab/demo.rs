@@ -83,9 +83,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
         .count();
     println!();
     if delayed > 0 {
-        println!(
-            "{delayed} requests needed a second or more, the time until TCP repeats a lost packet."
-        );
+        println!("{delayed} requests began in an interruption: TCP repeated them after a second.");
     }
     let answered = client.total().answered();
     let failed = client.total().failed();

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use mio::event::Event;
 
-use super::backend_selection::{BackendSelection, Target};
+use super::backend_selection::BackendSelection;
 use super::connect_attempt::{self, ConnectAttempt, Connected, StartError};
 use super::connection_record::{ConnectionRecord, End, Served};
 use super::connection_table::EventSource;
-use super::ending::{Ending, Exchange};
+use super::ending::{Ending, Exchange, Reply};
 use super::listing::OpenConnection;
 use super::relay::Relay;
 use super::service_table::ServiceIndex;
 use super::side::{self, Side};
 use super::sources::{Source, SourcePermit};
 use super::worker_context::WorkerContext;
-use super::{ConnectFailure, ProxyReport, Rejection};
+use super::{ConnectFailure, ProxyReport, Rejection, Target};
 use chinthe_core::Time;
 use chinthe_wire::proxy_header::{self, Header};
 
@@ -52,6 +52,7 @@ pub(super) struct Connection {
     /// Whether TCP keepalive is switched on for both sides.
     has_keepalive: bool,
     exchange: Exchange,
+    reply: Reply,
 }
 
 #[derive(Debug)]
@@ -192,6 +193,7 @@ impl Connection {
             is_queued: false,
             has_keepalive: false,
             exchange: Exchange::Silent,
+            reply: Reply::NotAsked,
         };
         if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
             connection.close(end, context);
@@ -374,9 +376,7 @@ impl Connection {
             Stage::Waiting {
                 until,
                 awaited: Awaited::Retry,
-            } if now >= *until
-                && *until < self.accepted_at + context.timeouts(self.service).connect =>
-            {
+            } if now >= *until && *until < self.accepted_at + context.retry_time(self.service) => {
                 self.connect_again(slot, context)
             }
             // A slow check must not keep the client from the other backends.
@@ -513,7 +513,7 @@ impl Connection {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
-                relay.close(self.client, ending);
+                relay.close(self.client, ending, self.reply);
             }
         }
     }
@@ -612,7 +612,8 @@ impl Connection {
         } else if connecting.selection.is_retry() {
             (
                 Awaited::Retry,
-                (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE),
+                (self.accepted_at + context.retry_time(self.service))
+                    .min(context.now + RETRY_PAUSE),
             )
         } else {
             (Awaited::Backend, since + timeouts.queue)
@@ -805,6 +806,9 @@ impl Connection {
             } else if bytes.received > 0 {
                 self.exchange = Exchange::Requested;
             }
+        }
+        if self.reply != Reply::Received {
+            self.reply = relay.count_reply(self.reply, bytes);
         }
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);

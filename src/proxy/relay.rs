@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::connection::Outcome;
 use super::connection_record::End;
 use super::counters::{Bytes, TargetCounters};
-use super::ending::Ending;
+use super::ending::{Ending, Reply};
 use super::flow::{Flow, Progress};
 use super::side::Side;
 use super::worker_context::WorkerContext;
@@ -55,6 +55,19 @@ impl Relay {
     /// Whether the backend has ended its stream, and the client has not.
     pub(super) fn has_backend_closed_first(&self) -> bool {
         self.download.is_ending() && !self.upload.is_ending()
+    }
+
+    /// Returns the state of the reply after these bytes, and counts its change.
+    pub(super) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
+        let after = before.after(bytes, self.upload.is_ending());
+        let unanswered = &self.counters.backend.unanswered;
+        match (before == Reply::Missed, after == Reply::Missed) {
+            (false, true) => unanswered.add(1),
+            // Some clients end their stream after the request, and then wait for the reply.
+            (true, false) => unanswered.subtract_one(),
+            _ => {}
+        }
+        after
     }
 
     pub(super) fn count_first_byte(&self, waited: Duration) {
@@ -165,8 +178,8 @@ impl Relay {
     }
 
     /// Closes both sides. A reset is passed on.
-    pub(super) fn close(self, client: Side, ending: Ending) {
-        self.counters.backend.count_ending(ending);
+    pub(super) fn close(self, client: Side, ending: Ending, reply: Reply) {
+        self.counters.backend.count_ending(ending, reply);
         self.counters.backend.active.subtract_one();
         self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {

@@ -488,6 +488,8 @@ impl World {
             is_owner: false,
             interface: String::new(),
             is_routed: false,
+            is_all_active: false,
+            local_ports: [].into(),
             inherited: holds.get(&vip.id()).copied().unwrap_or_default(),
         };
         // A witness does not need the VIPs' interfaces.
@@ -594,7 +596,7 @@ impl World {
                     incarnation,
                     Input::CommandChecked {
                         check: check_id(check),
-                        success,
+                        failure: (!success).then_some(chinthe_core::CommandFailure::Number(1)),
                     },
                 );
                 if self.has_incarnation(machine, incarnation) {
@@ -666,7 +668,7 @@ impl World {
                 Input::HealthChecked {
                     backend,
                     address,
-                    success,
+                    failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                 },
             );
         }

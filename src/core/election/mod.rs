@@ -1,7 +1,7 @@
 //! The election of one VIP: it keeps two nodes from answering for the same address.
 //!
 //! `PROTOCOL.md` in the crate's directory specifies it, and has the diagram of the states. R1 to
-//! R18 are its rules. This module knows nothing about why a node is eligible, or why a holder hands
+//! R24 are its rules. This module knows nothing about why a node is eligible, or why a holder hands
 //! over: that is `policy`.
 //!
 //! | module | contents |
@@ -31,12 +31,8 @@ use self::State::{Acquiring, Backup, Claiming, Holding, Initialize, Releasing};
 use self::quorum::Intent;
 use self::vacancy::Vacancy;
 use crate::guard::VipOrder;
-use crate::ids::MemberId;
-use crate::message::Mac;
-use crate::settings::ProbeMethod;
-use crate::time::Time;
-use crate::timing::{FENCE_MARGIN, GUARD_ANSWER};
-use crate::transition::{Cause, Phases, Transition, VipState};
+use crate::model::timing::{FENCE_MARGIN, GUARD_ANSWER};
+use crate::model::{Cause, Mac, MemberId, Phases, ProbeMethod, Time, Transition, VipState};
 
 /// The election of one VIP on this node.
 #[derive(Debug, Clone, Default)]
@@ -114,7 +110,7 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedElection {
-    term: u32,
+    pub(crate) term: u32,
     last_holder: Option<MemberId>,
     is_backup: bool,
     /// The beginning and the end of this node's hold.
@@ -123,6 +119,14 @@ pub(crate) struct SavedElection {
 
 /// The decisions, once in each round (R1).
 impl Election {
+    /// An election whose first hold on this node has a term above this one (R24).
+    pub(crate) fn after_term(term: u32) -> Self {
+        Self {
+            term,
+            ..Self::default()
+        }
+    }
+
     /// Makes the transitions that follow from the time, the advertisements and this node's
     /// eligibility.
     pub(crate) fn update(&mut self, situation: &Situation<'_>) {

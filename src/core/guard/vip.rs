@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::protocol::{GuardVip, Inherited, InheritedHold, VipReport};
 use super::ring::Ring;
-use crate::timing::FENCE_MARGIN;
-use crate::{Mac, Time};
+use crate::model::timing::FENCE_MARGIN;
+use crate::model::{Mac, Time};
 
 /// How long packets for a VIP can arrive after it has left this node.
 const LATE_PACKETS: Duration = Duration::from_secs(2);
@@ -392,6 +392,8 @@ mod tests {
     fn vip() -> GuardedVip {
         let (addresses, subnets, is_owner, interface, is_routed, inherited) = Default::default();
         let config = GuardVip {
+            is_all_active: false,
+            local_ports: [].into(),
             id: crate::VipId(1),
             addresses,
             subnets,

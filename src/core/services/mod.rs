@@ -8,12 +8,14 @@
 mod backend;
 mod endpoint;
 mod health;
+mod pool;
 mod set;
 mod tally;
 
-pub use self::backend::{Backend, VerdictChange};
-pub use self::endpoint::{Advice, Endpoint, ResolvedAddress};
+pub use self::backend::Backend;
+pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
+pub use self::pool::{Pool, Pools, Target};
 pub(crate) use self::set::Services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,11 +26,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::tally::Tally;
-use super::ids::{BackendId, MemberId, ServiceId};
-use super::overrides::AdminState;
-use super::settings::ServiceSettings;
-use super::time::Time;
-use super::transition::Verdict;
+use crate::model::{
+    AdminState, BackendId, CheckFailure, MemberId, ServiceId, ServiceSettings, Time, Verdict,
+    VerdictChange,
+};
 
 /// The state of one service on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -264,18 +265,18 @@ impl Service {
         &mut self,
         position: usize,
         address: Option<SocketAddr>,
-        success: bool,
+        failure: Option<&CheckFailure>,
         me: MemberId,
         at: Time,
     ) -> Option<VerdictChange> {
         self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
-        if !self.backends[position].is_unchanged_by(address, success) {
+        if !self.backends[position].is_unchanged_by(address, failure) {
             change = self.change_backend(position, |backend| {
-                backend.record_check(address, success, me, at)
+                backend.record_check(address, failure, me, at)
             });
         }
-        if success && self.backends[position].is_usable() {
+        if failure.is_none() && self.backends[position].is_usable() {
             self.reached_at = self.reached_at.max(Some(at));
         }
         change
@@ -303,14 +304,20 @@ mod tests {
 
     use super::backend::AdminChange;
     use super::*;
-    use crate::settings::{BackendAddress, BackendSettings};
+    use crate::model::{BackendAddress, BackendSettings};
 
     const ME: MemberId = MemberId(1);
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 
     impl Service {
         fn check(&mut self, position: usize, success: bool) -> Option<VerdictChange> {
-            self.record_check(position, Some(ADDRESS), success, ME, Time::ZERO)
+            self.record_check(
+                position,
+                Some(ADDRESS),
+                (!success).then_some(&CheckFailure::Refused),
+                ME,
+                Time::ZERO,
+            )
         }
 
         fn eject(&mut self, position: usize) -> bool {
@@ -332,6 +339,8 @@ mod tests {
             fall: 3,
             slow_start: Duration::ZERO,
             has_agent: false,
+            weight: 1,
+            ..BackendSettings::default()
         };
         let mut service = Service::new(&ServiceSettings {
             id: ServiceId(1),
@@ -450,7 +459,12 @@ mod tests {
             for _ in 0..6 {
                 let change = |backend: &mut Backend| match events % 6 {
                     0 | 1 => {
-                        _ = backend.record_check(Some(ADDRESS), events % 6 == 0, ME, Time::ZERO);
+                        _ = backend.record_check(
+                            Some(ADDRESS),
+                            (events % 6 != 0).then_some(&CheckFailure::Refused),
+                            ME,
+                            Time::ZERO,
+                        );
                     }
                     2 => _ = backend.eject(ADDRESS),
                     3 => backend.set_round_complete(false),

@@ -18,22 +18,20 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::addition::Addition;
-use self::draining::{Draining, are_programs_over};
+use self::draining::{Draining, Facts};
 use self::ring::{Membership, Role};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Action, Election, SavedElection, Situation};
-use crate::event::{Claimant, LinkState, Output};
+use crate::event::{Claimant, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
-use crate::ids::{MemberId, VipId};
 use crate::members::suspect_after;
-use crate::message::{Holder, Mac, Message, Objection, PathFailure, Resignation, VipAdvertisement};
+use crate::model::timing::LONGEST_SLEEP;
+use crate::model::{
+    Cause, Holder, LinkState, Mac, MemberId, Message, Objection, PathFailure, Reason, Resignation,
+    Time, VipAdvertisement, VipId, VipSettings, VipState,
+};
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
-use crate::reason::Reason;
-use crate::round::LONGEST_SLEEP;
-use crate::settings::VipSettings;
-use crate::time::Time;
-use crate::transition::{Cause, VipState};
 
 /// Each VIP is decided at least this often. One move has no deadline, and can be this late: that
 /// after failed path checks, if no successor was ready at first.
@@ -42,39 +40,41 @@ const LONGEST_REST: Duration = Duration::from_secs(1);
 /// One VIP on this node.
 #[derive(Debug, Clone)]
 pub struct VipInstance {
-    pub(super) candidate: Candidate,
-    pub(super) election: Election,
+    pub(crate) candidate: Candidate,
+    pub(crate) election: Election,
     /// The addresses that the election is about: those of the settings, without the addition.
     addresses: Arc<[IpAddr]>,
-    pub(super) addition: Option<Addition>,
-    pub(super) membership: Membership,
+    pub(crate) addition: Option<Addition>,
+    pub(crate) membership: Membership,
     /// Clients may be connected through this node, although it doesn't hold the VIP.
     draining: Option<Draining>,
     /// When and why this node has released the VIP, until it holds it again.
     released: Option<(Time, Cause)>,
-    /// The [stranded](Reset::Stranded) clients were reset since the kernel has got the addresses.
+    /// Local programs may have connections from a hold of this node that have got no reset.
+    owes_resets: bool,
+    /// The [stranded](Reset::stranded) clients were reset since the kernel has got the addresses.
     has_reset_stranded: bool,
     /// Since when this node has tried to acquire the VIP.
     attempting_since: Option<Time>,
     /// Why this holder keeps the VIP from a node that asks for it.
     objection: Option<Objection>,
     /// An operator gives the VIP to the next machine that announces its address.
-    pub(super) is_offered: bool,
+    pub(crate) is_offered: bool,
     /// The holder has to announce the VIP; `true` also restarts a series that has just begun.
     announcement: Option<bool>,
     /// When the holder defends the address against a silent member.
     defends_at: Option<Time>,
     /// Actions for the driver. The core takes them after each call.
-    pub(super) outputs: Vec<Output>,
+    pub(crate) outputs: Vec<Output>,
     /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends
     /// it.
-    pub(super) resignation: Option<Resignation>,
+    pub(crate) resignation: Option<Resignation>,
 }
 
 /// What a new daemon needs to continue with a VIP without a transition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct SavedVip {
+pub(crate) struct SavedVip {
     election: SavedElection,
     addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
@@ -83,17 +83,25 @@ pub(super) struct SavedVip {
     released: Option<(Time, Cause)>,
 }
 
+impl SavedVip {
+    pub(crate) fn term(&self) -> u32 {
+        self.election.term
+    }
+}
+
 /// Decisions and events.
 impl VipInstance {
-    pub(super) fn new(settings: VipSettings) -> Self {
+    /// A VIP whose first hold on this node has a term above `last_term`.
+    pub(crate) fn new(settings: VipSettings, last_term: u32) -> Self {
         Self {
             addresses: settings.addresses.as_slice().into(),
             addition: None,
             candidate: Candidate::new(settings),
-            election: Election::default(),
+            election: Election::after_term(last_term),
             membership: Membership::default(),
             draining: None,
             released: None,
+            owes_resets: false,
             has_reset_stranded: false,
             attempting_since: None,
             objection: None,
@@ -106,7 +114,7 @@ impl VipInstance {
     }
 
     /// The state for a new daemon, right after the hold was renewed.
-    pub(super) fn save(&self, context: &Context<'_>) -> SavedVip {
+    pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.situation(context)),
             addresses: Some(self.addresses.to_vec()),
@@ -117,7 +125,7 @@ impl VipInstance {
         }
     }
 
-    pub(super) fn restore(&mut self, saved: SavedVip, now: Time) {
+    pub(crate) fn restore(&mut self, saved: SavedVip, now: Time) {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
@@ -130,7 +138,7 @@ impl VipInstance {
     }
 
     /// Applies new settings. Returns whether the guard needs other addresses.
-    pub(super) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
+    pub(crate) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
         let has_changed = settings.addresses != self.settings().addresses;
         self.candidate.reload(settings);
         if has_changed {
@@ -174,7 +182,7 @@ impl VipInstance {
     }
 
     /// Handles a report of the guard about the added addresses.
-    pub(super) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
+    pub(crate) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
         let situation = self.situation(context);
         if let Some(addition) = &mut self.addition {
             addition.record(report, &situation, &mut self.outputs);
@@ -182,7 +190,7 @@ impl VipInstance {
     }
 
     /// Requests the votes that the elections need, and returns the others.
-    pub(super) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
+    pub(crate) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
         let id = self.id();
         let intent = self.election.intent();
         let term = self
@@ -194,7 +202,7 @@ impl VipInstance {
         }
     }
 
-    pub(super) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
+    pub(crate) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
         let Context {
             now,
             me,
@@ -222,7 +230,7 @@ impl VipInstance {
 
     /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so
     /// that equal nodes hold equally many.
-    pub(super) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
+    pub(crate) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
         let term = self.is_holding().then_some(self.term());
         self.outputs
             .extend(self.candidate.update(self.state(), term, context));
@@ -270,7 +278,7 @@ impl VipInstance {
     }
 
     /// Runs a step of the election, and carries out what it asks for.
-    pub(super) fn in_election<T>(
+    pub(crate) fn in_election<T>(
         &mut self,
         context: &Context<'_>,
         step: impl FnOnce(&mut Election, &Situation<'_>) -> T,
@@ -343,55 +351,68 @@ impl VipInstance {
             }
             return;
         }
-        if self.settings().is_all_active
-            && self
-                .membership
-                .take_request(self.role(context), context.now)
-        {
+        if self.keeps_addresses() && self.membership.take_request(self.role(context), now) {
             self.release(true, context);
         }
-        let holder = self.holder(context);
-        let keeps_addresses = self.keeps_addresses();
+        self.owes_resets |= self.is_holding();
         // The end of the draining would cancel the order for the hold.
-        let Some(draining) = self
-            .draining
-            .as_mut()
-            .filter(|_| !self.election.is_acquiring())
-        else {
+        if self.election.is_acquiring() {
+            return;
+        }
+        let holder = self.holder(context).filter(|id| *id != context.me);
+        if self.owes_resets && holder.is_some() && !self.is_draining() {
+            // The VIP has moved after a hang or a long pause. Waiting clients don't know that yet.
+            self.draining = Some(Draining::for_resets(now));
+            self.order(VipOrder::Release { drain: true });
+        }
+        let keeps_addresses = self.keeps_addresses();
+        let Some(draining) = &mut self.draining else {
             return;
         };
-        let Candidate {
-            settings: vip,
-            obstacle,
-            ..
-        } = &self.candidate;
-        if holder.is_some_and(|holder| holder != context.me)
-            && !obstacle.is_some_and(Cause::is_network_fault)
-        {
-            draining.ends_at = None;
-        }
-        if keeps_addresses {
-            *draining = Draining::new(context.now);
-            // Only the holder gets the clients of local programs, unless a router spreads them.
-            let is_over = |(at, cause): &mut _| {
-                !vip.is_routed && are_programs_over(vip, *at, Some(*cause), context)
-            };
-            if self.released.take_if(is_over).is_some() {
-                self.outputs.push(Output::CountConnections {
-                    vip: vip.id,
-                    reset: Reset::All,
-                });
-            }
-        } else if draining.update(
-            vip,
-            self.released.map(|(_, cause)| cause),
+        let facts = Facts {
+            vip: &self.candidate.settings,
+            obstacle: self.candidate.obstacle,
             holder,
-            context,
-            &mut self.outputs,
-        ) {
+            ring_works: self.membership.works(),
+        };
+        if keeps_addresses {
+            draining.restart(now);
+            if holder.is_some() && !draining.is_paused(now) {
+                self.reset_as_former_holder(now);
+            }
+            return;
+        }
+        let has_ended = draining.update(facts, context, &mut self.outputs);
+        self.owes_resets &= draining.other_ports_cut_at.is_none();
+        if has_ended {
             self.draining = None;
             self.order(VipOrder::Release { drain: false });
         }
+    }
+
+    /// With `active = "all"`: ends the connections that only the holder may have. A router spreads
+    /// the clients of all ports, so then no node is special.
+    fn reset_as_former_holder(&mut self, now: Time) {
+        let vip = &self.candidate.settings;
+        let is_cut_off = !self.membership.works();
+        let is_over =
+            |(at, _): &mut (Time, Cause)| is_cut_off || now.since(*at) >= vip.drain_timeout;
+        let reset = Reset {
+            stranded: false,
+            local_ports: self.released.take_if(is_over).is_some(),
+            other_ports: std::mem::take(&mut self.owes_resets),
+        };
+        if vip.is_routed || reset == Reset::default() {
+            return;
+        }
+        if is_cut_off {
+            self.outputs.push(Output::CutConnections {
+                vip: vip.id,
+                service: None,
+            });
+        }
+        self.outputs
+            .push(Output::CountConnections { vip: vip.id, reset });
     }
 
     /// Resets the stranded clients when the addresses are here to stay. If a silent holder returns
@@ -402,13 +423,16 @@ impl VipInstance {
         if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
             self.outputs.push(Output::CountConnections {
                 vip: self.id(),
-                reset: Reset::Stranded,
+                reset: Reset {
+                    stranded: true,
+                    ..Reset::default()
+                },
             });
         }
     }
 
     /// The guard has removed the addresses after an order.
-    pub(super) fn released(&mut self, context: &Context<'_>) {
+    pub(crate) fn released(&mut self, context: &Context<'_>) {
         // During an acquisition this is the answer to an earlier order.
         if !self.election.is_acquiring() {
             self.hold_lost(Cause::GuardLost, context);
@@ -416,7 +440,7 @@ impl VipInstance {
     }
 
     /// The guard doesn't have the addresses any more, or could not add them.
-    pub(super) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
+    pub(crate) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
         // The reason of the loss may have arrived since the last decision.
         self.candidate.update_obstacle(context);
@@ -427,7 +451,7 @@ impl VipInstance {
 
     /// The guard has sent the probe that was requested at `requested_at`. The machines `senders`
     /// have just probed the address themselves.
-    pub(super) fn address_probed(
+    pub(crate) fn address_probed(
         &mut self,
         requested_at: Time,
         senders: &[Mac],
@@ -449,7 +473,7 @@ impl VipInstance {
     }
 
     /// Another machine has answered a probe for the address, or has announced it.
-    pub(super) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
+    pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.in_election(context, |election, situation| {
             election.address_answered(mac, by_ip, situation);
         });
@@ -487,25 +511,26 @@ impl VipInstance {
 
     /// Clients may send to another machine. If this node holds the VIP after the next decision, it
     /// announces that.
-    pub(super) fn announce(&mut self, restart: bool) {
+    pub(crate) fn announce(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
-    pub(super) fn record_count(&mut self, connections: u64) {
+    pub(crate) fn record_count(&mut self, connections: u64) {
         self.draining
             .iter_mut()
             .for_each(|draining| draining.record_count(connections));
     }
 
     /// The kernel doesn't allow the VIP to drain.
-    pub(super) fn end_draining(&mut self) {
+    pub(crate) fn end_draining(&mut self) {
+        self.owes_resets = false;
         self.draining = None;
     }
 }
 
 /// What the core, the driver and the status read.
 impl VipInstance {
-    pub(super) fn settings(&self) -> &VipSettings {
+    pub(crate) fn settings(&self) -> &VipSettings {
         &self.candidate.settings
     }
 
@@ -532,7 +557,7 @@ impl VipInstance {
     }
 
     /// Whether the guard has no order to add or remove addresses that it has not answered.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let mut additions = self.addition.iter();
         self.election.is_at_rest() && additions.all(|addition| addition.election.is_at_rest())
     }
@@ -569,19 +594,21 @@ impl VipInstance {
     }
 
     /// Whether this node holds the VIP and isn't releasing it.
-    pub(super) fn is_holding(&self) -> bool {
+    pub(crate) fn is_holding(&self) -> bool {
         self.election.hold().is_some()
     }
 
     /// The holder, also this node, if one is known that may be alive.
-    pub(super) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
+    pub(crate) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
         self.election.holder(&self.situation(context))
     }
 
     /// Whether this node keeps the addresses although it doesn't hold the VIP, because all
     /// candidates serve it.
     pub fn keeps_addresses(&self) -> bool {
-        self.settings().is_all_active && self.candidate.obstacle.is_none()
+        self.settings().is_all_active
+            && self.candidate.obstacle.is_none()
+            && !self.membership.is_refused
     }
 
     /// Whether the kernel has the addresses for open connections, without a hold.
@@ -589,13 +616,20 @@ impl VipInstance {
         self.draining.is_some()
     }
 
+    /// The draining after a move. With `active = "all"` a candidate has none.
+    fn draining_after_move(&self) -> Option<&Draining> {
+        self.draining.as_ref().filter(|_| !self.keeps_addresses())
+    }
+
     /// The open connections through this node, by the latest count, while the VIP drains here after
     /// a move.
     pub fn draining_connections(&self) -> Option<u64> {
-        self.draining
-            .as_ref()
-            .filter(|_| !self.keeps_addresses())
-            .map(|draining| draining.connections)
+        self.draining_after_move()?.connections()
+    }
+
+    pub(crate) fn awaits_first_count(&self, now: Time) -> bool {
+        self.draining_after_move()
+            .is_some_and(|draining| draining.awaits_first_count(now))
     }
 
     /// This node's place in the ring.
@@ -603,11 +637,9 @@ impl VipInstance {
         self.membership.ring
     }
 
-    /// How the guard spreads new connections. `None` unless all candidates serve the VIP.
-    pub fn shares(&self) -> Option<&Shares> {
-        self.settings()
-            .is_all_active
-            .then_some(&self.membership.shares)
+    /// How the guard spreads new connections, and which node it checks.
+    pub fn shares(&self) -> &Shares {
+        &self.membership.shares
     }
 
     /// The nodes that get new connections, this one included. Empty unless all candidates serve the
@@ -616,10 +648,20 @@ impl VipInstance {
         &self.membership.serving
     }
 
+    /// Whether the packets that another node passes on don't arrive here.
+    fn misses_packets(&self) -> bool {
+        self.shares().peer.is_some() && self.membership.is_reached == Some(false)
+    }
+
     /// Whether this node gets no share, because the packets that the holder spreads don't arrive.
     pub fn misses_spread_packets(&self) -> bool {
-        let is_checked = self.shares().is_some_and(|shares| shares.holder.is_some());
-        is_checked && self.membership.is_reached == Some(false)
+        self.settings().is_all_active && self.misses_packets()
+    }
+
+    /// Whether a planned move from this node resets connections that should continue.
+    pub fn cannot_drain(&self) -> bool {
+        let vip = self.settings();
+        vip.drains() && (self.membership.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
     /// What another candidate does and this node can't. Such a node ranks last, and gets no share.
@@ -644,7 +686,10 @@ impl VipInstance {
     }
 
     fn is_in_ring(&self) -> bool {
-        self.is_draining() || self.settings().is_all_active && self.holds_or_acquires()
+        self.draining
+            .as_ref()
+            .is_some_and(Draining::keeps_connections)
+            || self.settings().is_all_active && self.holds_or_acquires()
     }
 
     /// The delays of repeated failbacks.
@@ -666,14 +711,14 @@ impl VipInstance {
 
     /// Whether no other node waits for this node's advertisements: it neither holds nor claims the
     /// VIP. A ring of all nodes needs to know soon that one of them is dead.
-    pub(super) fn is_passive(&self) -> bool {
+    pub(crate) fn is_passive(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_attempting()
             && !(self.settings().is_all_active && self.is_draining())
     }
 
     /// This node's part of an advertisement.
-    pub(super) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
+    pub(crate) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
         let holder = election::holder(context.members, self.id(), context.now);
@@ -702,6 +747,9 @@ impl VipInstance {
             neighbour: own.reach.neighbour,
             path: own.path.verdict_on(reported_holder),
             in_ring: self.is_in_ring(),
+            draining_connections: self
+                .draining_connections()
+                .map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
             serves: self.membership.serves,
             address_answered: self.election.is_address_answered(),
             obstacle: own.obstacle,
@@ -710,7 +758,7 @@ impl VipInstance {
     }
 
     /// The parts of an advertisement that the other nodes have to receive at once when they change.
-    pub(super) fn advertised_summary(&self) -> impl PartialEq + use<> {
+    pub(crate) fn advertised_summary(&self) -> impl PartialEq + use<> {
         let Self {
             candidate,
             election,
@@ -728,7 +776,11 @@ impl VipInstance {
                 candidate.restraint,
                 self.objection.map(|objection| objection.reason),
             ),
-            (self.is_in_ring(), self.membership.serves),
+            (
+                self.is_in_ring(),
+                self.membership.serves,
+                self.draining_connections().is_some(),
+            ),
             (
                 candidate.reach.neighbour.is_some(),
                 candidate.path.failure,
@@ -739,12 +791,12 @@ impl VipInstance {
 
     /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now`
     /// if the state isn't stable.
-    pub(super) fn rests_until(&self, context: &Context<'_>) -> Time {
+    pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
             && self.objection.is_none()
             && (self.addition.is_none() || !self.is_holding())
-            && self.draining_connections().is_none()
+            && self.draining_after_move().is_none()
             && !self.ring().is_in_doubt;
         if !is_stable {
             context.now
@@ -757,7 +809,7 @@ impl VipInstance {
     }
 
     /// When [`VipInstance::update`] is due even if nothing happens.
-    pub(super) fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         [
             self.election.deadline(),
             self.addition

@@ -14,9 +14,9 @@ use crate::cluster::gossip_keys::{self, Clocks};
 use crate::cluster::reload_messages::{Member, Requests, View};
 use crate::cluster::scrape_targets::{ScrapeTargets, own_address};
 use crate::setup::Node;
-use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, Time, Verdict};
+use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, MemberState, Time, Verdict};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
-use chinthe_report::status::ProblemText;
+use chinthe_report::status::Problem;
 use chinthe_wire::member_id;
 
 /// The values of the other members, and what this node has made of them. A copy is cheap.
@@ -27,6 +27,9 @@ pub(crate) struct ClusterState {
     /// The verdicts that the core has received, as in [`gossip_keys::health_views`].
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
     pub(crate) others: MemberValues,
+    /// When the first node started since all nodes were last stopped, in milliseconds since the epoch.
+    /// Each node publishes the earliest time that it knows, so all have the same one.
+    pub(crate) started: u64,
     is_synced: bool,
     scrape_targets: ScrapeTargets,
     pub(crate) expected_nodes: ExpectedNodes,
@@ -39,12 +42,12 @@ pub(crate) struct MemberValues {
     /// The ids of the secrets that each member accepts, by the member's name.
     pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
     /// The problems that each member sees, by the member's name.
-    problems: BTreeMap<String, Vec<ProblemText>>,
+    problems: BTreeMap<String, Vec<Problem>>,
 }
 
-/// Each other member's results of the checks, in the file's order. Members with another
+/// Each other member's results of the checks. Members with another
 /// configuration are missing.
-pub(crate) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
+pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>;
 
 /// What the driver has to do after new values have arrived.
 #[derive(Debug, Default)]
@@ -58,6 +61,14 @@ pub(crate) struct Changes {
 }
 
 impl ClusterState {
+    /// The state of a node that knows no other one yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            started: gossip_keys::wall_clock(),
+            ..Self::default()
+        }
+    }
+
     /// The address of each node's admin server as text, by name. This node always stays listed.
     pub(crate) fn scrape_targets(&self, node: &Node) -> BTreeMap<String, String> {
         let mut targets = self
@@ -101,6 +112,9 @@ impl ClusterState {
             changes
                 .inputs
                 .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
+            if let Some(started) = gossip_keys::cluster_start(&entry.values) {
+                self.started = self.started.min(started);
+            }
             if entry.has_left() {
                 changes.left.push(entry.address.ip());
                 continue;
@@ -118,7 +132,7 @@ impl ClusterState {
             others
                 .secret_ids
                 .insert(name.clone(), gossip_keys::secret_ids(&entry.values));
-            let request = gossip_keys::parse_reload_request(&entry.values);
+            let request = gossip_keys::parse_reload_request(&entry.values, &node.identity.name);
             changes
                 .reload_requests
                 .extend(request.map(|request| (name.clone(), request)));
@@ -254,23 +268,14 @@ impl ClusterState {
     }
 
     /// The problems that the present members see, each with the member's name.
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, ProblemText)> {
-        let is_present = |name: &str| {
-            core.members()
-                .get(member_id(name))
-                .is_some_and(|member| member.is_present(now))
-        };
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
         let present = self
             .others
             .problems
             .iter()
-            .filter(|(name, _)| is_present(name));
+            .filter(|(name, _)| core.is_present(member_id(name), now));
         present
-            .flat_map(|(name, problems)| {
-                problems
-                    .iter()
-                    .map(|problem| (name.clone(), problem.clone()))
-            })
+            .flat_map(|(name, problems)| problems.iter().map(move |problem| (&**name, problem)))
             .collect()
     }
 }

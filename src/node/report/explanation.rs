@@ -73,6 +73,8 @@ impl Explainer<'_> {
                 node: view.name.to_owned(),
                 effective_priority: view.priority(),
                 eligible: view.is_eligible(),
+                in_ring: view.advertised.in_ring && view.state <= MemberState::Suspect,
+                draining_connections: view.advertised.draining_connections,
                 explanation: Some(self.explain(vip, view, place, holder, best)),
             })
             .collect();
@@ -136,11 +138,7 @@ impl Explainer<'_> {
             }
             Tracked::Service(service) => Some(self.core.service(service)?.is_reached_by(id).into()),
             Tracked::Check(check) if is_own => Some(self.core.check_result(check)),
-            Tracked::Check(_) => self
-                .check_results
-                .get(&id)?
-                .get(self.config.position(tracked)?)
-                .copied(),
+            Tracked::Check(check) => self.check_results.get(&id)?.get(&check).copied(),
         }
     }
 
@@ -193,7 +191,7 @@ impl Explainer<'_> {
             }
         };
         let takes_over = of_policy.is_some_and(Reason::is_brief);
-        let is_address_answered = of_policy == Some(Reason::AddressAnswered);
+
         let base_priority = if !view.is_comparable {
             view.priority()
         } else if self.is_witness(view.name) {
@@ -229,7 +227,6 @@ impl Explainer<'_> {
             contributions: contributions.collect(),
             reason,
             takes_over,
-            is_address_answered,
         }
     }
 

@@ -1,10 +1,9 @@
 //! The status with its problems, built on the background thread from the driver's latest snapshot.
 //!
-//! A request gets the whole status. Without requests only the problems are searched, because they
-//! also go to the log, to systemd and to the other nodes. That search leaves out the details of
-//! services and VIPs without a fault.
+//! The problems are also searched without a request, because they go to the log, to systemd and to
+//! the other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -13,17 +12,21 @@ use tokio::sync::watch;
 use super::problem_watch::{ProblemWatch, merge};
 use super::problems;
 use super::publisher::Snapshots;
-use super::snapshot::{Snapshot, add_traffic};
+use super::snapshot::Snapshot;
 use super::traffic::TrafficWatch;
 use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys;
+use chinthe_core::Time;
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_report::status::{ProblemKind, ProblemText, Status};
-use chinthe_wire::backend_id;
+use chinthe_report::status::{Problem, ProblemKind, ProblemText, Status, Summary};
 
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+
+/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older
+/// than this.
+const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// Builds the status. The control loop never takes its lock.
 pub(crate) struct Observer {
@@ -63,78 +66,57 @@ impl Observer {
             .unwrap_or_default()
     }
 
-    /// The status of a snapshot. Unless it `is_complete`, it has no traffic, and details only where
-    /// there is a fault.
-    pub(crate) fn status(&self, snapshot: &Snapshot, is_complete: bool) -> Status {
+    pub(crate) fn status(&self, snapshot: &Snapshot) -> Status {
         let counters = self.counters();
-        let (mut status, _) = self.observe(snapshot, &counters, is_complete);
-        if is_complete {
-            add_traffic(&mut status, &counters);
-        }
-        status.set_age(clock::now().since(snapshot.now));
-        status
+        let own = self.own_problems(snapshot, &counters);
+        snapshot.status(&counters, &own, clock::now())
     }
 
-    /// The status with the problems of all nodes, and those that this node sees itself.
-    fn observe(
-        &self,
-        snapshot: &Snapshot,
-        counters: &Counters,
-        is_complete: bool,
-    ) -> (Status, Vec<ProblemText>) {
+    pub(crate) fn summary(&self, snapshot: &Snapshot) -> Summary {
+        let own = self.own_problems(snapshot, &self.counters());
+        snapshot.summary(all_problems(snapshot, &own, clock::now()))
+    }
+
+    /// The problems that this node sees itself, and that have lasted for long enough.
+    fn own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let History {
-            traffic,
-            problems,
-            knows_cluster,
-        } = &mut *history;
-        let now = snapshot.now;
-        traffic.update(&snapshot.node.config, counters, now);
-        let mut status = snapshot.status(is_complete, |configured, service| {
-            problems::has_fault(snapshot, configured, service, traffic)
-        });
-        for service in status
-            .services
-            .iter_mut()
-            .filter(|_| !traffic.full_backends.is_empty())
-        {
-            for backend in &mut service.backends {
-                backend.was_full = traffic
-                    .full_backends
-                    .contains_key(&backend_id(&service.name, &backend.name));
-            }
-        }
-        *knows_cluster |= problems::knows_cluster(&status, now.since(snapshot.started_at));
-        let own = problems.update(
-            problems::find(snapshot, &status, traffic, counters, !*knows_cluster),
-            now,
+        history
+            .traffic
+            .update(&snapshot.node.config, counters, snapshot.now);
+        history.traffic.forget_unused(
+            &snapshot.core,
+            &snapshot.node.config,
+            &snapshot.node.identity.name,
         );
-        status.problems = merge(
-            &status.node,
-            own.clone(),
-            snapshot.cluster.problems(&snapshot.core, now),
-        );
-        (status, own)
+        history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
+        let mut found =
+            Vec::from_iter((!history.knows_cluster).then_some(Problem::NodeStarting {}));
+        found.extend(problems::find(snapshot, &history.traffic, counters));
+        history.problems.update(found, snapshot.now)
     }
 
     /// Searches each new snapshot for problems, and logs them. `publish` gets the values for
     /// gossip.
     pub(crate) async fn report(
         &self,
-        summaries: watch::Sender<Status>,
+        summaries: watch::Sender<Summary>,
         publish: impl Fn(Vec<(String, String)>),
     ) {
         let mut snapshots = self.snapshots.clone();
-        let mut logged = BTreeSet::new();
+        let mut logged = BTreeMap::new();
         let mut connections = OwnConnections::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
             if let Some(snapshot) = self.snapshot() {
                 let counters = self.counters();
-                let (summary, own) = self.observe(&snapshot, &counters, false);
-                summaries.send_replace(summary);
+                let own = self.own_problems(&snapshot, &counters);
+                summaries.send_replace(snapshot.summary(all_problems(
+                    &snapshot,
+                    &own,
+                    snapshot.now,
+                )));
                 if !snapshot.is_stopping {
-                    logged = log_new(&own, &logged);
+                    logged = log_changes(&own, &snapshot.node.identity.name, logged);
                 }
                 let values: Vec<_> = gossip_keys::problem_values(&own)
                     .chain(connections.values(&counters, snapshot.now))
@@ -149,26 +131,51 @@ impl Observer {
     }
 }
 
-/// Logs each problem that is not among those `before`, with its hint. Returns the kinds and
-/// subjects of all.
-fn log_new(
-    problems: &[ProblemText],
-    before: &BTreeSet<(ProblemKind, String)>,
-) -> BTreeSet<(ProblemKind, String)> {
-    let mut present = BTreeSet::new();
-    for ProblemText {
-        kind,
-        subject,
-        message,
-        hint,
-        ..
-    } in problems
-    {
-        let key = (*kind, subject.clone());
-        if kind.degrades() && *kind != ProblemKind::NodeStarting && !before.contains(&key) {
+/// The problems of all nodes, as of `now`.
+pub(super) fn all_problems(snapshot: &Snapshot, own: &[Problem], now: Time) -> Vec<ProblemText> {
+    let node = &snapshot.node.identity.name;
+    let age = now.since(snapshot.now);
+    let hang = (age > MAX_AGE).then(|| Problem::ControlLoopHangs { age }.describe(node));
+    let others = snapshot.cluster.problems(&snapshot.core, snapshot.now);
+    hang.into_iter().chain(merge(node, own, &others)).collect()
+}
+
+/// The messages of problems, by their kinds and subjects.
+type Messages = BTreeMap<(ProblemKind, String), String>;
+
+/// Logs each problem that has begun since `before` with its hint, and each one that has ended.
+/// Returns the present ones.
+fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
+    // The log has an event for the beginning and for the end of these kinds.
+    let has_events = |kind| {
+        matches!(
+            kind,
+            ProblemKind::NodeStarting | ProblemKind::BackendDown | ProblemKind::MemberLost
+        )
+    };
+    let mut present = Messages::new();
+    for problem in problems {
+        let kind = problem.kind();
+        if !kind.degrades() || has_events(kind) {
+            continue;
+        }
+        let ProblemText {
+            subject,
+            message,
+            hint,
+            ..
+        } = problem.describe(node);
+        let key = (kind, subject);
+        if before.remove(&key).is_none() && !present.contains_key(&key) {
             tracing::warn!(problem = kind.as_str(), hint, "{message}");
         }
-        present.insert(key);
+        present.insert(key, message);
+    }
+    for ((kind, _), message) in before {
+        tracing::info!(
+            resolved = kind.as_str(),
+            "This problem has ended: {message}"
+        );
     }
     present
 }

@@ -9,15 +9,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use crate::services::pools::pools;
 use crate::setup::vip_addresses;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{Config, Forward, Service};
+use chinthe_config::{Config, Failure, Forward, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Count, DesiredState, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Order,
+    Admission, Count, DesiredState, DroppingChain, ForwardFirewall, Forwarder, ForwarderReport,
+    ForwarderState, Frontend, Missing, Order,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -65,6 +65,9 @@ pub(crate) struct Forwarding {
     is_local: BTreeMap<IpAddr, bool>,
     /// The backends that get no clients because they are on a node, with that address.
     on_nodes: Vec<(BackendId, IpAddr)>,
+    firewall: ForwardFirewall,
+    /// The chains of that firewall that don't surely admit the clients of a service, by name.
+    obstructions: BTreeMap<(ServiceId, String), Admission>,
 }
 
 impl Forwarding {
@@ -108,10 +111,11 @@ impl Forwarding {
             .filter(|service| service.forward == Forward::Kernel)
             .collect();
         self.on_nodes.clear();
+        let obstructed = std::mem::take(&mut self.obstructions);
         if services.is_empty() {
             return;
         }
-        let pools = pools(core, config);
+        let pools = core.pools();
         let nowhere = Pool::default();
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
@@ -148,7 +152,19 @@ impl Forwarding {
                     all_backends.insert(address);
                 }
             }
-            let mut backends = pool.turns();
+            for found in
+                self.firewall
+                    .obstructions(config, node, service, all_backends.iter().copied())
+            {
+                let key = (id, found.chain.name.clone());
+                if found.admission == Admission::Dropped
+                    && obstructed.get(&key) != Some(&found.admission)
+                {
+                    Event::ForwardingFiltered { chain: &key.1 }.emit();
+                }
+                self.obstructions.insert(key, found.admission);
+            }
+            let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontends(service, config) {
                 let owners = pool
@@ -171,6 +187,19 @@ impl Forwarding {
     /// follow.
     pub(crate) fn forget_local_addresses(&mut self) {
         self.is_local.clear();
+        self.firewall.forget_routes();
+    }
+
+    /// The host's firewall has these chains now.
+    pub(crate) fn set_firewall(
+        &mut self,
+        chains: Vec<DroppingChain>,
+        core: &Core,
+        config: &Config,
+        node: &str,
+    ) {
+        self.firewall = ForwardFirewall::new(chains);
+        self.set_services(core, config, node);
     }
 
     /// Whether a service has `forward = "kernel"`.
@@ -332,13 +361,6 @@ impl Forwarding {
                 .emit(),
             }
         }
-        for chain in state
-            .dropping_chains
-            .iter()
-            .filter(|chain| !self.state.dropping_chains.contains(chain))
-        {
-            Event::ForwardingFiltered { chain }.emit();
-        }
         for count in &state.counts {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 *self.begun.entry(*owner).or_default() += count.begun;
@@ -425,24 +447,24 @@ impl Forwarding {
         })
     }
 
-    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
+    pub(crate) fn problems(&self, core: &Core) -> Vec<Problem> {
         if !self.is_needed() {
             return Vec::new();
         }
-        let missing = self
-            .state
-            .missing
-            .iter()
-            .map(|Missing { reason, hint }| Problem::ForwardingMissing { reason, hint });
+        let missing =
+            self.state
+                .missing
+                .iter()
+                .map(|Missing { reason, hint }| Problem::ForwardingMissing {
+                    failure: Failure::new(reason, hint),
+                });
         let overridden = self
             .state
             .overridden
             .map(|address| Problem::ForwardingOverridden { address });
         let on_nodes = self.on_nodes.iter().filter_map(|&(id, address)| {
-            let (service, backend) = core.backend(id)?;
             Some(Problem::BackendOnNode {
-                service: service.name(),
-                backend: backend.name(),
+                backend: core.backend(id)?.into(),
                 address,
             })
         });
@@ -456,15 +478,26 @@ impl Forwarding {
             .own_counts()
             .filter(|count| used[&ports(count)] >= CROWDED)
             .filter_map(|count| {
-                let (service, backend) =
-                    core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+                let (_, backend) = self.owners.get(&(count.frontend, count.backend))?;
                 Some(Problem::FewSourcePorts {
-                    service: service.name(),
-                    backend: backend.name(),
+                    backend: core.backend(*backend)?.into(),
                     vip: count.frontend.ip(),
                 })
             });
+        let obstructed = self
+            .obstructions
+            .iter()
+            .filter_map(|((id, chain), admission)| {
+                let service = core.service(*id)?.name().to_owned();
+                let chain = chain.clone();
+                Some(if *admission == Admission::Dropped {
+                    Problem::ForwardingBlocked { service, chain }
+                } else {
+                    Problem::ForwardingUncertain { service, chain }
+                })
+            });
         missing
+            .chain(obstructed)
             .chain(overridden)
             .chain(on_nodes)
             .chain(crowded)
@@ -554,7 +587,7 @@ mod tests {
                 Input::HealthChecked {
                     backend,
                     address,
-                    success: true,
+                    failure: None,
                 },
                 Time::ZERO,
             );
@@ -599,7 +632,7 @@ mod tests {
             Input::HealthChecked {
                 backend: id,
                 address: Some(backend),
-                success: true,
+                failure: None,
             },
             Time::ZERO,
         );
@@ -631,12 +664,7 @@ mod tests {
             });
             let problems = forwarding.problems(&core);
             let is_named = matches!(
-                problems[..],
-                [Problem::FewSourcePorts {
-                    service: "dns",
-                    backend: "a",
-                    ..
-                }]
+                &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
             );
             assert_eq!(is_named, expected, "{open}");
             assert_eq!(

@@ -40,7 +40,7 @@ pub(crate) enum Message {
     },
     /// Lines for the operator: `error: …` and `hint: …`.
     Failed {
-        report: String,
+        report: chinthe_config::ErrorReport,
     },
     /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by
     /// shutting it down.
@@ -64,6 +64,9 @@ pub(crate) enum Message {
     Abandon(Vec<IpAddr>),
     /// For an old daemon: close the UDP listeners, which it keeps for answers.
     CloseUdpListeners,
+    /// For an old daemon: write the open connections of one service, or of all, to the attached socket.
+    /// Each is a line of JSON.
+    List(Option<ServiceId>),
 }
 
 /// One end of the connection.

@@ -416,7 +416,7 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
         let counted = service.backend_counters(0);
         let ending = Ending::VARIANTS
             .iter()
-            .zip(counted.endings)
+            .zip(counted.endings.iter().copied())
             .find(|(_, count)| *count == 1);
         assert_eq!(
             (ending, counted.replies),
@@ -466,4 +466,30 @@ fn the_list_has_each_open_connection_once_with_its_backend_and_bytes() {
     listed.sort();
     expected.sort();
     assert_eq!(listed, expected);
+}
+
+#[test]
+fn a_client_that_gives_up_counts_as_unanswered_at_once_unless_a_reply_follows() {
+    let (backend, connections) = Backend::manual();
+    let service = Service::start(&[(backend.address, 1)]);
+    let unanswered = || service.backend_counters(0).unanswered;
+    drop(service.connect());
+    drop(connections.recv_timeout(LONG).unwrap());
+    service.wait_until_idle();
+    assert_eq!(unanswered(), 0, "the client has sent nothing");
+
+    let mut client = service.connect();
+    let mut server = connections.recv_timeout(LONG).unwrap();
+    client.write_all(b"request").unwrap();
+    client.shutdown(std::net::Shutdown::Write).unwrap();
+    wait_until(|| unanswered() == 1);
+    server.write_all(b"late").unwrap();
+    wait_until(|| unanswered() == 0);
+
+    let mut client = service.connect();
+    let mut server = connections.recv_timeout(LONG).unwrap();
+    client.write_all(b"?").unwrap();
+    server.read_exact(&mut [0]).unwrap();
+    reset(client);
+    wait_until(|| unanswered() == 1);
 }

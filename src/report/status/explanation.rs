@@ -95,7 +95,6 @@ mod tests {
                 place,
                 reason: reason.to_owned(),
                 takes_over: false,
-                is_address_answered: false,
             })
         };
         let vip = &mut status.vips[0];
@@ -107,6 +106,7 @@ mod tests {
                 effective_priority: 91,
                 eligible: false,
                 explanation: explanation(1, -10, "it is draining"),
+                ..Candidate::default()
             },
         );
         status.members[1].state = MemberState::Dead;

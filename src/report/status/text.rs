@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::{AdminState, Backend, Member, MemberState, Status, Verdict, VipState};
+use super::{AdminState, Member, MemberState, Status, Summary, Verdict, VipState};
+use chinthe_proxy::BackendCounters;
 
 /// The verdict, then problems and notes, then aligned tables that are `width` characters wide at
 /// most. With an `earlier` status and the time since then, the traffic is shown per second.
@@ -64,10 +65,10 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
 }
 
 /// One line with the role of the node and the most urgent problem, for `systemctl status`.
-pub fn role(status: &Status) -> String {
+pub fn role(status: &Summary) -> String {
     /// More VIPs than this are counted instead of named.
     const MAX_NAMES: usize = 3;
-    let own = status.own_member();
+
     let roles = [
         (VipState::Active, "holds"),
         (VipState::Backup, "is backup for"),
@@ -77,8 +78,8 @@ pub fn role(status: &Status) -> String {
         let names: Vec<&str> = status
             .vips
             .iter()
-            .filter(|vip| vip.state == state)
-            .map(|vip| vip.name.as_str())
+            .filter(|(_, own)| *own == state)
+            .map(|(name, _)| name.as_str())
             .collect();
         match names.len() {
             0 => None,
@@ -86,19 +87,17 @@ pub fn role(status: &Status) -> String {
             count => Some(format!("{role} {count} VIPs")),
         }
     });
-    let role = if own.is_some_and(|own| own.witness) {
+    let role = if status.is_witness {
         "is a witness".to_owned()
     } else if status.vips.is_empty() {
         "runs without VIPs".to_owned()
     } else {
         roles.collect::<Vec<_>>().join(" and ")
     };
-    let admin = own
-        .and_then(|own| own.admin)
-        .filter(|admin| *admin != AdminState::Ready);
-    let admin = admin
-        .map(|admin| format!(" ({})", admin.as_str()))
-        .unwrap_or_default();
+    let admin = match status.admin {
+        AdminState::Ready => String::new(),
+        other => format!(" ({})", other.as_str()),
+    };
     let problem = status
         .problems
         .iter()
@@ -221,6 +220,7 @@ fn services(status: &Status) -> Table {
             table.row(cells);
             continue;
         }
+        cells[1] = service.listen_text();
         cells[6] = service.cluster_connections().to_string();
         table.row(cells);
         for backend in &service.backends {
@@ -251,43 +251,79 @@ fn services(status: &Status) -> Table {
     table
 }
 
-/// The backends that have had connections through this node, each with its name as
-/// `service/backend`.
-fn used_backends(status: &Status) -> impl Iterator<Item = (String, &Backend)> {
-    status.services.iter().flat_map(|service| {
-        let used = service
-            .backends
-            .iter()
-            .filter(|backend| backend.connections_total > Some(0));
-        used.map(|backend| (format!("{}/{}", service.name, backend.name), backend))
-    })
+/// The counters of a service, or of one of its backends.
+struct Traffic {
+    open: u64,
+    connections: u64,
+    /// Only a service turns clients away.
+    rejected: Option<u64>,
+    backend: BackendCounters,
+}
+
+/// The backends that have had connections through this node, as `service/backend`. Before them is their
+/// service, if it has turned clients away.
+fn traffic(status: &Status) -> Vec<(String, Traffic)> {
+    let mut rows = Vec::new();
+    for service in &status.services {
+        let rejected = service.traffic.turned_away();
+        if rejected > 0 {
+            let traffic = Traffic {
+                open: service.connections_active,
+                connections: service.connections_total.unwrap_or(0),
+                rejected: Some(rejected),
+                backend: BackendCounters {
+                    bytes: service.traffic.bytes,
+                    ..BackendCounters::default()
+                },
+            };
+            rows.push((service.name.clone(), traffic));
+        }
+        for backend in &service.backends {
+            if let Some(connections @ 1..) = backend.connections_total {
+                let traffic = Traffic {
+                    open: backend.connections_active,
+                    connections,
+                    rejected: None,
+                    backend: backend.traffic(),
+                };
+                rows.push((format!("{}/{}", service.name, backend.name), traffic));
+            }
+        }
+    }
+    rows
 }
 
 fn totals(status: &Status) -> Table {
     let mut table = Table::new([
         "THROUGH THIS NODE",
         "CONNECTIONS",
-        "FAILED",
+        "REJECTED",
+        "NO REPLY",
+        "RESETS",
         "IN",
         "OUT",
         "FIRST BYTE",
     ]);
     for (
         name,
-        Backend {
-            connections_total,
-            traffic,
+        Traffic {
+            connections,
+            rejected,
+            backend,
             ..
         },
-    ) in used_backends(status)
+    ) in traffic(status)
     {
+        let of_backend = |count: u64| rejected.map_or_else(|| count.to_string(), |_| "-".into());
         table.row([
             name,
-            connections_total.unwrap_or(0).to_string(),
-            traffic.failed().to_string(),
-            bytes_text(traffic.bytes_in),
-            bytes_text(traffic.bytes_out),
-            reply_time_text(traffic.mean_reply_time()),
+            connections.to_string(),
+            rejected.map_or_else(|| "-".into(), |count| count.to_string()),
+            of_backend(backend.unanswered),
+            of_backend(backend.resets()),
+            bytes_text(backend.bytes.received),
+            bytes_text(backend.bytes.sent),
+            reply_time_text(backend.mean_reply_time()),
         ]);
     }
     table
@@ -298,31 +334,39 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
         "THROUGH THIS NODE",
         "OPEN",
         "NEW/S",
-        "FAILED/S",
+        "REJECTED/S",
+        "NO REPLY/S",
         "IN/S",
         "OUT/S",
         "FIRST BYTE",
     ]);
-    let earlier: BTreeMap<String, &Backend> = used_backends(earlier).collect();
-    for (name, backend) in used_backends(status) {
+    let earlier = BTreeMap::from_iter(traffic(earlier));
+    for (name, now) in traffic(status) {
         // The counters of a restarted node begin again at 0.
-        let increase = |count: fn(&Backend) -> u64| {
-            count(backend).saturating_sub(earlier.get(&name).map_or(0, |earlier| count(earlier)))
+        let increase = |count: fn(&Traffic) -> u64| {
+            count(&now).saturating_sub(earlier.get(&name).map_or(0, count))
         };
         let rate = |count| increase(count) as f64 / elapsed.as_secs_f64();
-        let replies = increase(|backend| backend.traffic.replies);
+        let rate_if = |applies: bool, count| {
+            if applies {
+                format!("{:.1}", rate(count))
+            } else {
+                "-".into()
+            }
+        };
+        let replies = increase(|traffic| traffic.backend.replies);
         let reply_time =
-            increase(|backend| backend.traffic.reply_microseconds).checked_div(replies);
+            increase(|traffic| traffic.backend.reply_microseconds).checked_div(replies);
         table.row([
             name.clone(),
-            backend.connections_active.to_string(),
-            format!(
-                "{:.1}",
-                rate(|backend| backend.connections_total.unwrap_or(0))
-            ),
-            format!("{:.1}", rate(|backend| backend.traffic.failed())),
-            bytes_text(rate(|backend| backend.traffic.bytes_in) as u64),
-            bytes_text(rate(|backend| backend.traffic.bytes_out) as u64),
+            now.open.to_string(),
+            rate_if(true, |traffic| traffic.connections),
+            rate_if(now.rejected.is_some(), |traffic| {
+                traffic.rejected.unwrap_or(0)
+            }),
+            rate_if(now.rejected.is_none(), |traffic| traffic.backend.unanswered),
+            bytes_text(rate(|traffic| traffic.backend.bytes.received) as u64),
+            bytes_text(rate(|traffic| traffic.backend.bytes.sent) as u64),
             reply_time_text(reply_time.map(Duration::from_micros)),
         ]);
     }
@@ -468,7 +512,7 @@ mod tests {
     #[test]
     fn the_role_names_the_vips_and_the_most_urgent_problem() {
         let mut status = pair();
-        assert_eq!(role(&status), "ha1 holds vi_1");
+        assert_eq!(role(&status.clone().into()), "ha1 holds vi_1");
         status.vips.extend(vec![
             crate::status::Vip {
                 state: VipState::Backup,
@@ -476,13 +520,21 @@ mod tests {
             };
             4
         ]);
-        assert_eq!(role(&status), "ha1 holds vi_1 and is backup for 4 VIPs");
+        assert_eq!(
+            role(&status.clone().into()),
+            "ha1 holds vi_1 and is backup for 4 VIPs"
+        );
         status.vips.truncate(1);
         status.vips[0].state = VipState::Initialize;
         status.members[0].admin = Some(AdminState::Drain);
-        report(&mut status, [Problem::MemberLost { member: "ha2" }]);
+        report(
+            &mut status,
+            [Problem::MemberLost {
+                member: "ha2".into(),
+            }],
+        );
         assert_eq!(
-            role(&status),
+            role(&status.clone().into()),
             "ha1 can't hold vi_1 (drain); degraded: `ha2` is unreachable"
         );
     }
@@ -502,7 +554,7 @@ mod tests {
         assert_eq!(
             render(&pair()),
             "\
-Clients are served by `ha1`. No problems.
+`ha1` holds `vi_1`. No problems are known.
 
 cluster myweb, seen from ha1 (ready), quorum none
 
@@ -524,19 +576,22 @@ myweb                                                     3
     #[test]
     fn problems_follow_the_verdict_with_their_hints_and_notes_after_degradations() {
         let mut status = pair();
-        let backend = &status.services[0].backends[0].clone();
         report(
             &mut status,
             [
                 Problem::HandBackDelayed {
-                    vip: "vi_1",
-                    member: "ha2",
+                    vip: "vi_1".into(),
+                    member: "ha2".into(),
                 },
                 Problem::NodeNotReady { unmet: Vec::new() },
                 Problem::BackendDown {
-                    service: "myweb",
-                    backend,
-                    has_command: false,
+                    backend: crate::status::BackendName {
+                        service: "myweb".into(),
+                        backend: "web1".into(),
+                    },
+                    address: "192.168.56.11:80".into(),
+                    failure: None,
+                    is_reached_elsewhere: true,
                 },
             ],
         );
@@ -574,31 +629,46 @@ myweb                                                     3
             let mut status = pair();
             let backend = &mut status.services[0].backends[0];
             backend.connections_total = Some(10 * times);
-            backend.traffic.ends =
-                [("normal".into(), 7 * times), ("no_reply".into(), 3 * times)].into();
-            backend.traffic.bytes_in = 400 * times;
-            backend.traffic.bytes_out = 3_000_000 * times;
-            backend.traffic.replies = times;
-            backend.traffic.reply_microseconds = 1000 * times * times;
+            let traffic = backend.traffic.get_or_insert_default();
+            traffic.endings[chinthe_proxy::Ending::BackendReset as usize] = 7 * times;
+            traffic.unanswered = 3 * times;
+            traffic.bytes.received = 400 * times;
+            traffic.bytes.sent = 3_000_000 * times;
+            traffic.replies = times;
+            traffic.reply_microseconds = 1000 * times * times;
+            status.services[0].traffic.rejected[chinthe_proxy::Rejection::NoBackend as usize] =
+                70 * times;
             status
         };
-        let row = |text: String| {
-            let line = text
+        let rows = |text: String| -> Vec<String> {
+            let table = text
                 .lines()
-                .find(|line| line.starts_with("myweb/web1"))
-                .expect("there is a row");
-            line.split_whitespace().collect::<Vec<_>>().join(" ")
+                .skip_while(|line| !line.starts_with("THROUGH THIS NODE"));
+            table
+                .skip(1)
+                .take(2)
+                .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+                .collect()
         };
         assert_eq!(
-            row(render(&with_traffic(2))),
-            "myweb/web1 20 6 800 B 6.0 MB 2.0 ms"
+            rows(render(&with_traffic(2))),
+            [
+                "myweb 0 140 - - 0 B 0 B -",
+                "myweb/web1 20 - 6 14 800 B 6.0 MB 2.0 ms"
+            ]
         );
         let live = super::render(
             &with_traffic(2),
             Some((&with_traffic(1), Duration::from_secs(2))),
             200,
         );
-        assert_eq!(row(live), "myweb/web1 2 5.0 1.5 200 B 1.5 MB 3.0 ms");
+        assert_eq!(
+            rows(live),
+            [
+                "myweb 3 0.0 35.0 - 0 B 0 B -",
+                "myweb/web1 2 5.0 - 1.5 200 B 1.5 MB 3.0 ms"
+            ]
+        );
     }
 
     #[test]
@@ -625,7 +695,7 @@ myweb                                                     3
         report(
             &mut status,
             [Problem::MemberLost {
-                member: "\u{1b}[2Jha2\n",
+                member: "\u{1b}[2Jha2\n".into(),
             }],
         );
         let text = render(&status);

@@ -37,6 +37,9 @@ const SEEDS: [&str; 2] = ["192.168.56.22", "192.168.56.29"];
 /// Also exports the metrics for dashboards of other programs.
 const COMPAT: &str = "\n[metrics]\nhaproxy_compat = true\nkeepalived_compat = true\n";
 
+/// A check, so that the metric of checks exists.
+const CHECK: &str = "\n[[check]]\nname = \"link\"\ninterface = \"eth1\"\n";
+
 /// The values of the dashboards' variables. Job, cluster and instance are "All".
 const VARIABLES: [(&str, &str); 10] = [
     ("$__interval", "1m"),
@@ -52,7 +55,7 @@ const VARIABLES: [(&str, &str); 10] = [
 ];
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
-    let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}"));
+    let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
     Lab::builder(sandbox)
         .program(CHINTHE)
         .nodes(3)
@@ -155,6 +158,11 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         "max(chinthe_backend_check_up{backend=\"web1\"})",
         0.0,
     )?;
+    sees(
+        "its alert",
+        "count(ALERTS{alertname='ChintheBackendDown'})",
+        1.0,
+    )?;
     scene.lab.web("web1")?.start()?;
     sees(
         "web1 up again",
@@ -163,14 +171,19 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     )?;
     sees(
         "the rules evaluated",
-        "count(cluster_backend:chinthe_backend_fails_clients:bool)",
+        "count(cluster_backend:chinthe_backend_drained:max)",
         2.0,
     )?;
 
-    let alerts = || series("ALERTS", true, began).unwrap_or_default();
+    let missing_seed = format!("ALERTS{{alertname='ChintheNodeDown', node='{}'}}", SEEDS[1]);
+    sees("the missing seed", &format!("count({missing_seed})"), 1.0)?;
+    let others = format!("ALERTS unless {missing_seed}");
+    let alerts = || series(&others, true, began).unwrap_or_default();
     let quiet = scene
         .lab
-        .wait_for("no alert to be left", PATIENCE, || alerts().is_empty());
+        .wait_for("no other alert to be left", PATIENCE, || {
+            alerts().is_empty()
+        });
     quiet.inspect_err(|_| eprintln!("{:?}", alerts()))?;
     let wrong: Vec<String> = boards()?
         .iter()
@@ -211,9 +224,16 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
         targets(ha2).is_ok_and(|all| all.len() == 3)
     })?;
     let scrape = scrape_configuration(ha2)?;
+    // The alerts of this history fire after seconds.
+    let rules = lab.logs().with_file_name("rules.yml");
+    let text = fs::read_to_string(root().join("dashboards/rules.yml"))?;
+    fs::write(
+        &rules,
+        with(&with(&text, "for: 1m", "for: 1s"), "for: 2m", "for: 2s"),
+    )?;
     let _prometheus = Prometheus::start(
         &lab.logs().with_file_name("prometheus"),
-        &format!("{QUICK}{scrape}"),
+        &format!("{QUICK}rule_files: ['{}']\n{scrape}", rules.display()),
     )?;
     // Each state lasts for six scrapes, which is longer than the window of a rate.
     let lasts = |query: &str| {
@@ -231,11 +251,12 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     lasts("up{node='ha1'} == 0")?;
     ha1.power_on()?;
     stage.await_metric("chinthe_vip_active{vip=\"vi_1\"}", 0.0)?;
+    stage.set_app2(Behaviour::Resets);
     stage.operate("drain --node ha2")?;
     lasts("chinthe_node_admin_state{state='drain'} == 1")?;
     ha3.power_off()?;
-    stage.set_app2(Behaviour::Resets);
     lasts("up{node='ha3'} == 0")?;
+    lasts("ALERTS{alertname='ChintheBackendSilent'}")?;
     let times = [began, Instant::now()].map(seconds_ago);
     Command::new("node")
         .arg(root().join("tests/dashboards/panels.mjs"))
@@ -339,7 +360,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     ];
     let well = well.map(|title| format!("cluster: {title}"));
     let mut well: Vec<_> = well.iter().map(|title| (title.as_str(), "green")).collect();
-    well.push(("service: Backends usable", "green"));
+    well.push(("service: Backends up", "green"));
     sees("sum(chinthe_ready)", 2.0)?;
     sees("count(up{job='other'})", 2.0)?;
     sees(
@@ -604,7 +625,13 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
                 .strip_suffix(" > 0")
                 .filter(|_| may_be_empty)
                 .unwrap_or(query);
-            match series(query, target["instant"] == true, began) {
+            // No fault of this test lasts until its alert fires.
+            let pending = query.replace("alertstate=\"firing\"", "alertstate=\"pending\"");
+            match series(
+                &pending,
+                target["instant"] == true && pending == query,
+                began,
+            ) {
                 Err(error) => wrong.push(format!("{name}: {title}: {error}")),
                 Ok(all) if !all.iter().any(has_number) => {
                     wrong.push(format!("{name}: {title}: nothing: {}", filled(query)));

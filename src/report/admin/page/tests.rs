@@ -50,12 +50,19 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
         "{page}"
     );
     status.vips[0].holder = None;
-    let vip = &status.vips[0].clone();
-    report(&mut status, [Problem::VipWithoutHolder { vip }]);
+
+    report(
+        &mut status,
+        [Problem::VipWithoutHolder {
+            vip: "vi_1".into(),
+            reasons: crate::status::Excerpt::default(),
+            is_address_answered: false,
+        }],
+    );
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
     assert!(
-        page.contains(">Clients of <strong>vi_1</strong> are not served."),
+        page.contains("</strong> knows no holder of <strong>vi_1</strong>."),
         "{page}"
     );
     assert!(
@@ -107,13 +114,15 @@ fn two_holders_of_one_vip_are_a_conflict() {
     report(
         &mut status,
         [Problem::VipConflict {
-            vip: "vi_1",
-            holders: ["ha1", "ha2"].into(),
+            vip: "vi_1".into(),
+            holders: ["ha1", "ha2"].map(String::from).into(),
         }],
     );
     let page = render(&status);
     assert!(
-        page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"),
+        page.contains(
+            "conflict\" title=\"base priority 101\" data-label=\"vi_1\"><b>103</b> holder"
+        ),
         "{page}"
     );
     assert!(page.contains("several nodes hold"), "{page}");
@@ -132,7 +141,7 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
         .insert("ha2".into(), Verdict::Down);
     let page = render(&status);
     assert!(
-        page.contains("<td class=\"odd\"><span class=\"bad\">down</span></td>"),
+        page.contains("<td class=\"odd\" data-label=\"ha2\"><span class=\"bad\">down</span></td>"),
         "{page}"
     );
     assert!(!page.contains("cluster: up"), "{page}");
@@ -211,7 +220,7 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         node: node.into(),
         effective_priority: 100,
         eligible,
-        explanation: None,
+        ..Candidate::default()
     };
     status.vips[0].candidates.extend([
         candidate("ha2", true),
@@ -279,7 +288,7 @@ fn the_page_of_a_large_cluster_counts_health_views_and_stays_small() {
             node: member.name.clone(),
             effective_priority: 100,
             eligible: true,
-            explanation: None,
+            ..Candidate::default()
         })
         .collect();
     status.members = members;

@@ -48,6 +48,10 @@ def read_status(module):
     return {
         "is_well": code == 0,
         "members": sum(member["state"] == "alive" for member in status["members"]),
+        "name": status.get("node", ""),
+        # The nodes that a reload of the cluster waits for.
+        "expected": [member["name"] for member in status["members"] if member["state"] != "left"]
+        + [node["name"] for node in status.get("missing_nodes", [])],
         "problem_kinds": [problem["kind"] for problem in status["problems"]],
         # Several nodes can report the same problem.
         "problems": list(dict.fromkeys(f"{problem['message']} hint: {problem['hint']}" for problem in status["problems"])),
@@ -64,6 +68,7 @@ def main():
         has_text=module.sha256(FILE) == module.params["text_sha256"],
         # `secret.new` is left from a change that was interrupted.
         has_secret=read(SECRET).strip() == module.params["secret"] and not os.path.exists(SECRET + ".new"),
+        has_any_secret=os.path.exists(SECRET),
         has_previous_file=os.path.exists(FILE + ".previous"),
         **read_package(module),
         **read_process(module),

@@ -1,0 +1,353 @@
+//! The exchange with other members: their messages, and this node's resignations and vote requests.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::Core;
+use super::advertise::may_beacon;
+use crate::election;
+use crate::event::{Claimant, Output};
+use crate::members::News;
+use crate::model::{
+    Advertisement, BackendId, Grant, Incarnation, MemberId, Message, Resignation, ServiceId, Time,
+    VipId, VipState, VoteRequest,
+};
+use crate::node::NodeState;
+use crate::services::Service;
+use crate::vip::VipInstance;
+
+impl Core {
+    pub(super) fn receive(
+        &mut self,
+        from: MemberId,
+        address: IpAddr,
+        incarnation: Incarnation,
+        message: Message,
+        arrived_at: Time,
+        now: Time,
+    ) {
+        match message {
+            Message::Advertisement(advertisement) => {
+                self.receive_advertisement(
+                    from,
+                    address,
+                    incarnation,
+                    advertisement,
+                    arrived_at,
+                    now,
+                );
+            }
+            Message::Query => _ = self.awaiting_reply.insert(from),
+            Message::Resignation(resignation) => {
+                let message = Message::Acknowledgement(resignation.id);
+                self.effects.push(Output::Send { to: from, message });
+                self.receive_resignation(from, resignation, now);
+            }
+            Message::Acknowledgement(id) => {
+                let acknowledged = self.outbox.acknowledge(from, id);
+                if let Some(own) = acknowledged.filter(|own| own.successor == Some(from)) {
+                    self.in_election(own.vip, now, |election, _| {
+                        election.successor_acknowledged();
+                    });
+                }
+            }
+            Message::VoteRequest(request) => {
+                self.receive_vote_request(from, incarnation, request, now);
+            }
+            Message::Grant(grant) => self.receive_grant(from, &grant, now),
+        }
+    }
+
+    fn receive_advertisement(
+        &mut self,
+        from: MemberId,
+        address: IpAddr,
+        incarnation: Incarnation,
+        advertisement: Advertisement,
+        arrived_at: Time,
+        now: Time,
+    ) {
+        let holds = advertisement
+            .vips
+            .iter()
+            .any(|vip| vip.state == VipState::Active);
+        let known = self.node.members.get(from);
+        let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
+        let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
+        let is_new_contact = is_returning || known.is_none();
+        // A new member gets an advertisement at once, not only after an interval.
+        self.effects.advertise_now |= known.is_none();
+        // The last decision may have counted the member as silent.
+        self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
+        let lost_services = self.services_lost_by(from, &advertisement);
+        match self.node.members.record_advertisement(
+            from,
+            address,
+            incarnation,
+            advertisement,
+            arrived_at,
+        ) {
+            None => return,
+            Some(News::Member) => self.effects.wakes_all_vips = true,
+            Some(News::Vips(vips)) => {
+                for index in vips.iter().filter_map(|vip| self.vip_positions.get(vip)) {
+                    self.agenda.wake(*index, now);
+                }
+            }
+        }
+        // The holder hands over as soon as this node proves that it still reaches these backends.
+        self.node.services.check_now(
+            |service| lost_services.contains(&service),
+            &mut self.effects,
+        );
+        if holds && is_new_contact {
+            self.restart_preempt_delays(from, now);
+        }
+        if holds {
+            self.advertiser.join_holder(&self.node, &self.vips, now);
+        }
+        if self.compare_vips(from, was_alive, is_returning, now) || is_returning {
+            self.awaiting_reply.insert(from);
+        }
+    }
+
+    /// Reports the VIPs that both this node and `from` hold, and announces those whose clients may
+    /// use another machine. Returns whether `from` needs this node's state at once.
+    fn compare_vips(
+        &mut self,
+        from: MemberId,
+        was_alive: bool,
+        is_returning: bool,
+        now: Time,
+    ) -> bool {
+        let NodeState {
+            members, settings, ..
+        } = &self.node;
+        let mut needs_reply = false;
+        let advertised = members
+            .get(from)
+            .into_iter()
+            .flat_map(|member| &member.advertisement().vips);
+        for theirs in
+            advertised.filter(|vip| vip.claims || vip.state == VipState::Active || is_returning)
+        {
+            let Some(index) = self.vip_positions.get(&theirs.vip) else {
+                continue;
+            };
+            let vip = &mut self.vips[*index];
+            if vip.is_holding() && theirs.state == VipState::Active {
+                self.effects.push(Output::Conflict {
+                    vip: vip.id(),
+                    by: Claimant::Member(from),
+                });
+                vip.announce(false);
+                needs_reply |= !was_alive;
+            } else if is_returning
+                && theirs
+                    .reported_holder
+                    .is_none_or(|holder| holder.member == settings.me)
+            {
+                // The member was cut off, and so were some clients. If it knows another holder,
+                // that conflict has to be decided first.
+                vip.announce(false);
+            }
+            // R5: the claim ends as soon as its sender learns of the holder.
+            needs_reply |= theirs.claims
+                && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
+        }
+        needs_reply
+    }
+
+    /// A `preempt_delay` counts from the first contact with the holder, also after a network split.
+    fn restart_preempt_delays(&mut self, holder: MemberId, now: Time) {
+        for vip in &mut self.vips {
+            if self
+                .node
+                .members
+                .advertised(holder, vip.id())
+                .is_some_and(|vip| vip.state == VipState::Active)
+            {
+                vip.candidate.since = now;
+            }
+        }
+    }
+
+    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last
+    /// advertisement.
+    fn services_lost_by(&self, from: MemberId, new: &Advertisement) -> BTreeSet<ServiceId> {
+        let Some(member) = self.node.members.get(from) else {
+            return BTreeSet::new();
+        };
+        let lost = new.vips.iter().filter(|new| {
+            new.has_holder_lost_backends()
+                && member
+                    .advertised(new.vip)
+                    .is_some_and(|before| before.backends_reached_ago.is_some())
+        });
+        let vips = lost.filter_map(|lost| self.vip(lost.vip));
+        vips.flat_map(|vip| {
+            self.node
+                .services
+                .tracked_by(vip.settings())
+                .map(Service::id)
+        })
+        .collect()
+    }
+
+    /// Whether the holder of a VIP has lost this backend with all others of its service, and so
+    /// needs this node's results at once.
+    pub(super) fn is_lost_by_holder(&self, backend: BackendId, now: Time) -> bool {
+        let NodeState {
+            members, services, ..
+        } = &self.node;
+        let Some((own, _)) = services.backend(backend) else {
+            return false;
+        };
+        self.vips.iter().any(|vip| {
+            members
+                .holders_and_candidates(vip.id(), now)
+                .any(|(_, _, vip)| vip.has_holder_lost_backends())
+                && services
+                    .tracked_by(vip.settings())
+                    .any(|service| service.id() == own.id())
+        })
+    }
+
+    /// Sends an advertisement to the members that wait for one. Queries that have arrived together
+    /// need only one reply.
+    pub(super) fn send_replies(&mut self, now: Time) {
+        for to in std::mem::take(&mut self.awaiting_reply) {
+            let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
+            self.effects.push(Output::Send {
+                to,
+                message: Message::Advertisement(advertisement),
+            });
+        }
+    }
+
+    /// Handles a resignation that the guard of a dead daemon has sent.
+    pub(super) fn receive_guard_resignation(
+        &mut self,
+        of: MemberId,
+        resignation: Resignation,
+        now: Time,
+    ) {
+        // A copy that arrives late shows nothing about the member: its daemon may work again.
+        if !self
+            .node
+            .members
+            .has_resigned(of, resignation.vip, resignation.term)
+        {
+            self.node.members.confirm_dead(of);
+        }
+        self.receive_resignation(of, resignation, now);
+    }
+
+    /// Handles a resignation that a member, or the guard of its dead daemon, has sent.
+    fn receive_resignation(&mut self, from: MemberId, resignation: Resignation, now: Time) {
+        let Resignation {
+            vip: id,
+            term,
+            successor,
+            ..
+        } = resignation;
+        // This node also votes for the addresses of VIPs that it doesn't have.
+        if let Some(quorum) = &mut self.node.quorum {
+            quorum.record_resignation(from, id, term);
+        }
+        if self.vip(id).is_none() {
+            return;
+        }
+        // The member resends it until it receives the acknowledgement.
+        let is_new = !self.node.members.has_resigned(from, id, term);
+        let is_current = self.node.members.record_resignation(from, id, term);
+        self.with_vip(id, now, |vip, context| {
+            if is_new && is_current {
+                vip.in_election(context, |election, situation| {
+                    election.member_resigned(from, successor, situation);
+                });
+                // If this node holds the VIP, both did. Clients may still send to the other one.
+                vip.announce(true);
+            }
+        });
+    }
+
+    /// Sends the resignations that are due, for the first time or again.
+    pub(super) fn send_resignations(&mut self, now: Time) {
+        for (to, resignation) in self.outbox.take_due(now) {
+            self.effects.push(Output::Send {
+                to,
+                message: Message::Resignation(resignation),
+            });
+        }
+    }
+
+    /// Sends a vote request to all members if one is due, or if an advertisement is due and a
+    /// request nearly is.
+    pub(super) fn request_votes(&mut self, now: Time) {
+        let advertises = self.effects.advertise_now || now >= self.advertiser.advertise_at;
+        let Some(quorum) = &mut self.node.quorum else {
+            return;
+        };
+        let Some(request) = quorum.next_request(now, advertises) else {
+            return;
+        };
+        // A node that receives nothing can still have the votes of members that seem dead to it.
+        let returns_votes = !request.unused.is_empty();
+        let members = self.node.members.iter();
+        for (to, _) in members.filter(|(_, member)| returns_votes || member.is_present(now)) {
+            self.effects.push(Output::Send {
+                to,
+                message: Message::VoteRequest(request.clone()),
+            });
+        }
+    }
+
+    fn receive_vote_request(
+        &mut self,
+        from: MemberId,
+        incarnation: Incarnation,
+        mut request: VoteRequest,
+        now: Time,
+    ) {
+        request
+            .addresses
+            .retain(|requested| self.may_vote_for(from, requested.vip, requested.term, now));
+        let Some(quorum) = &mut self.node.quorum else {
+            return;
+        };
+        if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
+            self.effects.push(Output::Send {
+                to: from,
+                message: Message::Grant(grant),
+            });
+        }
+    }
+
+    /// Whether a member's request for a term of a VIP is still valid, and no better node claims the
+    /// VIP (R12).
+    fn may_vote_for(&self, member: MemberId, vip: VipId, term: u32, now: Time) -> bool {
+        let members = &self.node.members;
+        // A resignation can overtake the last request.
+        let has_resigned = members.has_resigned(member, vip, term);
+        let claims = members
+            .advertised(member, vip)
+            .is_some_and(|vip| vip.claims);
+        let is_outranked = |own: &VipInstance| {
+            let situation = own.situation(&self.node.context(now));
+            situation.prefers_other_claim_to(member, own.election.claims())
+        };
+        !(has_resigned || claims && self.vip(vip).is_some_and(is_outranked))
+    }
+
+    fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
+        let could_beacon = may_beacon(&self.node, &self.vips, now);
+        if let Some(quorum) = &mut self.node.quorum {
+            quorum.record_grant(from, grant, now);
+            // Such a vote can count for less than the one that it replaces.
+            self.effects.wakes_all_vips |= !grant.other_lists.is_empty();
+        }
+        // The fence waits for the beacon that the missing grants prevented.
+        self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);
+    }
+}

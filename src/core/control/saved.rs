@@ -1,0 +1,123 @@
+//! The state that a core passes to the core of a new daemon on the same machine.
+//!
+//! The new daemon can be another version with another configuration. So the format has to describe
+//! itself (the driver uses JSON), and every struct in it has `#[serde(default)]`: a reader ignores
+//! unknown fields, and missing ones have their default. The names of the fields are therefore part
+//! of the format, and none may get another meaning. A test reads the file of each version in
+//! `saved/`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Core;
+use crate::election::Election;
+use crate::election::quorum::{Quorum, SavedVotes};
+use crate::event::{Input, Output};
+use crate::members::Losses;
+use crate::model::{MemberId, Settings, Time, VipId};
+use crate::node::Readiness;
+use crate::services::Services;
+use crate::vip::SavedVip;
+
+/// The state of a core, without members and overrides.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SavedState {
+    sequence: u64,
+    broadcast_sequence: u64,
+    last_resignation: u32,
+    removed_term: u32,
+    fence_opened_at: Time,
+    losses: BTreeMap<MemberId, Losses>,
+    readiness: Readiness,
+    votes: Option<SavedVotes>,
+    services: Services,
+    vips: BTreeMap<VipId, SavedVip>,
+}
+
+impl Core {
+    /// Whether [`save`](Self::save) loses nothing important: no VIP is on its way to or from this
+    /// node.
+    pub fn can_save(&self, now: Time) -> bool {
+        self.vips
+            .iter()
+            .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(|until| now < until))
+    }
+
+    /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has
+    /// as much time as possible.
+    pub fn save(&mut self, now: Time) -> SavedState {
+        self.effects.advertise_now = true;
+        self.advertiser
+            .update(&mut self.node, &self.vips, now, &mut self.effects);
+        let context = self.node.context(now);
+        SavedState {
+            sequence: self.node.sequence,
+            broadcast_sequence: self.advertiser.broadcast_sequence,
+            last_resignation: self.outbox.last_id,
+            removed_term: self.removed_term,
+            fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
+            losses: self.node.members.save_losses(),
+            readiness: self.node.readiness.clone(),
+            votes: self.quorum().map(Quorum::save),
+            services: self.node.services.clone(),
+            vips: self
+                .vips
+                .iter()
+                .map(|vip| (vip.id(), vip.save(&context)))
+                .collect(),
+        }
+    }
+
+    /// Lets a new core continue where the old one has stopped. `inputs` are the overrides and the
+    /// members' latest advertisements, each with the time of its arrival. A changed configuration
+    /// has the same effect as in a reload.
+    pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
+        let mut state = state.clone();
+        for (input, at) in inputs {
+            self.record(input, at);
+        }
+        // The old daemon has reacted to them.
+        self.effects.outputs.clear();
+        self.awaiting_reply.clear();
+        // This daemon's health checks have to pause for backends in maintenance.
+        self.apply_overrides(now);
+        self.advertiser.broadcast_sequence = state.broadcast_sequence;
+        self.outbox.last_id = state.last_resignation;
+        let node = &mut self.node;
+        node.sequence = state.sequence;
+        node.fence_closes_at = state.fence_opened_at + node.timing.fence();
+        node.members.restore_losses(&state.losses);
+        node.readiness = state.readiness;
+        node.readiness
+            .reload(node.settings.expected_peers, node.timing);
+        if let Some((quorum, votes)) = node.quorum.as_mut().zip(state.votes) {
+            quorum.restore(votes, now);
+        }
+        let vips = self.vips.iter().map(|vip| vip.settings().clone()).collect();
+        state.services.reload(&Settings {
+            vips,
+            ..Settings::clone(&node.settings)
+        });
+        for (own, inherited) in node.services.list.iter().zip(&mut state.services.list) {
+            inherited.set_listening(own.is_listening() || inherited.is_listening());
+        }
+        node.services = state.services;
+        // The guard of a node that has become a witness removes all addresses.
+        for vip in self.vips.iter_mut().filter(|_| !node.settings.witness) {
+            match state.vips.remove(&vip.id()) {
+                Some(saved) => vip.restore(saved, now),
+                None => vip.election = Election::after_term(state.removed_term),
+            }
+        }
+        let removed_terms = state.vips.values().map(SavedVip::term);
+        self.removed_term = removed_terms.fold(state.removed_term, u32::max);
+        self.retire_votes();
+        self.apply_overrides_at = Some(Time::ZERO);
+        self.effects.push(Output::PoolsChanged);
+        // The status of the new daemon needs the eligibility for each VIP before the first round.
+        // No claim is old enough for an order yet.
+        self.decide(now);
+    }
+}

@@ -1,0 +1,381 @@
+//! The supervision of the guard: what its reports mean for the core, and when another guard
+//! replaces it.
+//!
+//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new
+//! guard inherits the holds and the draining VIPs. It removes all other VIPs. The VIPs of a guard
+//! never change, so a reload with other VIPs and a new daemon need a new guard, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Core;
+use crate::event::Input;
+use crate::guard::{Inherited, InheritedHold, Part, Report, VipOrder, VipReport};
+use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
+use crate::model::{Cause, Time, VipId};
+use crate::vip::VipInstance;
+
+/// A new guard has at least this time for its first report.
+const START_TIMEOUT: Duration = Duration::from_millis(900);
+/// The time between two attempts to start a guard.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// A guard that has sent nothing for this long is asked for a sign of life. Together with its time
+/// for the answer this is shorter than the rest of a lease, so a draining VIP keeps its addresses.
+const IDLE_TIME: Duration = Duration::from_millis(800);
+/// An idle guard has at least this time for the answer, because no client waits for it.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What the daemon has to do with its guard process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Ask the guard for a sign of life.
+    Ask,
+    /// Kill the guard, because it does not answer.
+    KillHung,
+    /// Kill the guard, because it has an old configuration.
+    KillOutdated,
+    /// Start a guard that continues with these VIPs. If that fails, the guard counts as
+    /// [lost](Supervisor::lose).
+    Start(BTreeMap<VipId, Inherited>),
+}
+
+/// The state of the guard, and of the VIPs according to its reports.
+#[derive(Debug, Clone, Default)]
+pub struct Supervisor {
+    state: State,
+    /// How long the guard may take for an answer. It needs microseconds, or reports that it is
+    /// busy.
+    answer_timeout: Duration,
+    /// When the guard counts as hung, unless it sends a report before.
+    answer_due: Option<Time>,
+    /// Orders that need an answer are recorded, but not sent yet.
+    has_unsent_orders: bool,
+    idle: Idle,
+    /// When the guard was started; `None` unless it follows one that was lost.
+    restarted_at: Option<Time>,
+    /// The configuration has changed since the latest guard was started.
+    is_outdated: bool,
+    /// The VIPs whose addresses the kernel has.
+    present: BTreeSet<VipId>,
+}
+
+/// The watch over a guard that has no orders.
+#[derive(Debug, Default, Clone, Copy)]
+enum Idle {
+    /// A report has just arrived.
+    #[default]
+    Reported,
+    SilentSince(Time),
+    /// The question is not sent yet.
+    Asking,
+    AskedAt(Time),
+}
+
+#[derive(Debug, Clone, Default)]
+enum State {
+    #[default]
+    Running,
+    /// `holds_end_at`: when the core has to give up the holds, if it may continue them without a
+    /// guard.
+    Missing {
+        restart_at: Time,
+        holds_end_at: Option<Time>,
+    },
+    /// The guard has not reported its start yet.
+    Starting { inherited: BTreeSet<VipId> },
+}
+
+impl Supervisor {
+    /// The supervisor of a daemon whose first guard has started.
+    pub fn new(core: &Core) -> Self {
+        Self {
+            answer_timeout: core.timing().guard_timeout(),
+            ..Self::default()
+        }
+    }
+
+    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats
+    /// what matters.
+    pub fn record_order(&mut self, order: &VipOrder, now: Time) {
+        match (&mut self.state, order) {
+            // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard
+            // removes its addresses.
+            (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
+            (State::Missing { .. }, _)
+            | (_, VipOrder::Announce { .. } | VipOrder::SetRing(_) | VipOrder::Route { .. }) => {}
+            _ => self.has_unsent_orders = true,
+        }
+    }
+
+    /// Starts the time for the guard's answer. The daemon may have paused since it recorded the
+    /// orders.
+    pub fn record_orders_sent(&mut self, now: Time) {
+        if let Idle::Asking = self.idle {
+            self.idle = Idle::AskedAt(now);
+        }
+        if std::mem::take(&mut self.has_unsent_orders) {
+            self.answer_due.get_or_insert(now + self.timeout());
+        }
+    }
+
+    /// Gives the guard more time for its answer: the daemon has paused, and so the guard may have
+    /// paused, too.
+    pub fn extend_answer_time(&mut self, now: Time) {
+        self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
+        if let Idle::AskedAt(at) = &mut self.idle {
+            *at = now;
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        match self.state {
+            // On a busy machine, the next guard would start no faster.
+            State::Starting { .. } => (self.answer_timeout * 2).max(START_TIMEOUT),
+            // A guard without VIPs gets orders only for a takeover, which clients wait for. Its
+            // replacement costs nothing.
+            _ if self.present.is_empty() => self.answer_timeout.min(GUARD_ANSWER),
+            _ => self.answer_timeout,
+        }
+    }
+
+    /// Stores what a report says, and returns what the core has to handle.
+    pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
+        self.answer_due = None;
+        self.idle = Idle::Reported;
+        match report {
+            Report::Vip(vip, report) => self
+                .handle_vip_report(*vip, report.clone(), core)
+                .into_iter()
+                .collect(),
+            Report::Started => self.handle_start(core),
+            Report::FenceInstalled => vec![Input::FenceInstalled],
+            Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
+            _ => Vec::new(),
+        }
+    }
+
+    fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
+        if let Some(own) = core.vip(vip.counterpart()) {
+            let vip = own.id();
+            return Some(Input::Addition { vip, report });
+        }
+        let current_term = core.vip(vip)?.term();
+        let input = match report {
+            // The answer to an order of an earlier term. The answer to the latest order follows.
+            VipReport::Held { term, .. } if term != current_term => return None,
+            VipReport::Held { until, .. } => Input::Held { vip, until },
+            VipReport::Released => Input::Released { vip },
+            VipReport::Expired => Input::HoldLost {
+                vip,
+                cause: Cause::HoldExpired,
+            },
+            VipReport::Refused => Input::HoldLost {
+                vip,
+                cause: Cause::AddressRefused,
+            },
+            VipReport::Removed => Input::HoldLost {
+                vip,
+                cause: Cause::AddressRemoved,
+            },
+            VipReport::Probed {
+                requested_at,
+                competitors,
+            } => Input::AddressProbed {
+                vip,
+                requested_at,
+                competitors,
+            },
+            VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
+            VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
+            VipReport::Neighbour { address } => Input::Neighbour { vip, address },
+            VipReport::Gateway(answers) => Input::Gateway { vip, answers },
+            VipReport::Reached(is_reached) => Input::Reached { vip, is_reached },
+            VipReport::NotDraining => Input::NotDraining { vip },
+            VipReport::Announced { .. } | VipReport::Connections(_) => return None,
+        };
+        match input {
+            Input::Held { .. } => self.present.insert(vip),
+            Input::Released { .. } | Input::HoldLost { .. } => self.present.remove(&vip),
+            _ => false,
+        };
+        Some(input)
+    }
+
+    /// A new guard has removed the addresses that it did not inherit.
+    fn handle_start(&mut self, core: &Core) -> Vec<Input> {
+        let State::Starting { inherited } = &self.state else {
+            return Vec::new();
+        };
+        self.present.retain(|vip| inherited.contains(vip));
+        let lost = core
+            .vips()
+            .iter()
+            .map(VipInstance::id)
+            .filter(|vip| !inherited.contains(vip));
+        let lost = lost.map(|vip| Input::HoldLost {
+            vip,
+            cause: Cause::GuardLost,
+        });
+        let inputs = lost.chain([Input::GuardRuns(true)]).collect();
+        self.state = State::Running;
+        inputs
+    }
+
+    /// The guard has ended. The next one starts at once, except after one that was lost right after
+    /// its start.
+    pub fn lose(&mut self, now: Time) {
+        let at_once = self
+            .restarted_at
+            .is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
+        self.answer_due = None;
+        self.has_unsent_orders = false;
+        self.state = State::Missing {
+            restart_at: if at_once { now } else { now + RESTART_INTERVAL },
+            holds_end_at: at_once.then(|| now + HOLD_WITHOUT_GUARD),
+        };
+    }
+
+    /// The daemon has another configuration. `needs_new_guard`: the VIPs or the times have changed.
+    pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
+        self.answer_timeout = core.timing().guard_timeout();
+        self.is_outdated |= needs_new_guard;
+    }
+
+    /// The first guard of a new daemon follows that of the old one.
+    pub fn take_over(&mut self, core: &Core, now: Time) {
+        self.present = core
+            .vips()
+            .iter()
+            .filter(|vip| vip.hold_until().is_some())
+            .map(VipInstance::id)
+            .collect();
+        self.is_outdated = true;
+        self.lose(now);
+    }
+
+    /// What has to be done now. All reports that had arrived at `read_at` are handled.
+    pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
+        self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
+        if let Some(quorum) = core.node.quorum.as_mut().filter(|_| self.is_at_rest()) {
+            // The present guard has removed all addresses that it doesn't hold.
+            quorum.return_retired_votes();
+        }
+        if core.node.guard_runs && !matches!(self.state, State::Running) {
+            core.record(Input::GuardRuns(false), now);
+        }
+        match self.state {
+            State::Missing {
+                restart_at,
+                holds_end_at,
+            } if now >= restart_at => {
+                let vips = inherited_vips(core, holds_end_at, now);
+                let held = vips.iter().filter(|(_, vip)| vip.hold.is_some());
+                self.state = State::Starting {
+                    inherited: held.map(|(id, _)| *id).collect(),
+                };
+                // The time for the start begins when the guard has got its configuration.
+                self.has_unsent_orders = true;
+                self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
+                Some(Action::Start(vips))
+            }
+            _ if self.answer_due.is_some_and(|due| read_at >= due) => {
+                self.lose(now);
+                Some(Action::KillHung)
+            }
+            // A guard that is starting first has to renew the leases. Otherwise they would end
+            // during a fast series of reloads.
+            State::Running if self.is_outdated => {
+                self.restarted_at = None;
+                self.lose(now);
+                Some(Action::KillOutdated)
+            }
+            State::Running => self.watch_idle(read_at, now),
+            State::Missing { .. } | State::Starting { .. } => None,
+        }
+    }
+
+    /// The control loop wakes often enough for these times, so they have no deadline.
+    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<Action> {
+        match self.idle {
+            Idle::Reported => self.idle = Idle::SilentSince(now),
+            Idle::SilentSince(since) if now.since(since) >= IDLE_TIME => {
+                self.idle = Idle::Asking;
+                return Some(Action::Ask);
+            }
+            Idle::AskedAt(at) if read_at.since(at) >= self.answer_timeout.max(IDLE_TIMEOUT) => {
+                self.lose(now);
+                return Some(Action::KillHung);
+            }
+            Idle::SilentSince(_) | Idle::Asking | Idle::AskedAt(_) => {}
+        }
+        None
+    }
+
+    /// When [`next_action`](Self::next_action) has something to do.
+    pub fn next_deadline(&self) -> Option<Time> {
+        match self.state {
+            State::Missing { restart_at, .. } => Some(restart_at),
+            State::Running | State::Starting { .. } => self.answer_due,
+        }
+    }
+
+    /// Whether a guard runs with the current configuration.
+    pub fn is_at_rest(&self) -> bool {
+        matches!(self.state, State::Running) && !self.is_outdated
+    }
+
+    /// Whether the latest guard follows one that was lost.
+    pub fn has_restarted(&self) -> bool {
+        self.restarted_at.is_some()
+    }
+
+    /// Whether the kernel has the addresses of a VIP.
+    pub fn is_present(&self, vip: VipId) -> bool {
+        self.present.contains(&vip)
+    }
+}
+
+/// The VIPs that the kernel has. Right after the loss of a guard the core continues its holds
+/// without one, until `holds_end_at`.
+fn inherited_vips(
+    core: &mut Core,
+    holds_end_at: Option<Time>,
+    now: Time,
+) -> BTreeMap<VipId, Inherited> {
+    if let Some(until) = holds_end_at {
+        let held = core
+            .vips()
+            .iter()
+            .filter(|vip| vip.hold_until().is_some_and(|end| end < until));
+        let renewals: Vec<Input> = held
+            .map(|vip| Input::Held {
+                vip: vip.id(),
+                until,
+            })
+            .collect();
+        for input in renewals {
+            core.record(input, now);
+        }
+    }
+    let vips = core.vips().iter().map(|vip| {
+        let until = vip.hold_until().filter(|until| now < *until);
+        let hold = until.map(|until| InheritedHold {
+            until,
+            fence_closes_at: core.node.fence_closes_at,
+            term: vip.term(),
+        });
+        let ring = vip.membership.ring;
+        let routed_until = vip.membership.routed_until;
+        (
+            vip.id(),
+            Inherited {
+                hold,
+                is_draining: vip.is_draining(),
+                ring,
+                routed_until,
+            },
+        )
+    });
+    vips.filter(|(_, vip)| *vip != Inherited::default())
+        .collect()
+}

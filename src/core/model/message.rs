@@ -1,0 +1,304 @@
+//! The messages between nodes, as data. `wire` encodes them with postcard, which
+//! has no names: add new fields and variants at the end.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Cause, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters};
+
+/// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
+pub(crate) const ADDRESS_OWNER: u8 = 255;
+
+/// A random number that a process draws at its start. It distinguishes a restarted node from the
+/// one before.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+pub struct Incarnation(pub [u8; 16]);
+
+/// A MAC address. All zeros if there is none.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+pub struct Mac(pub [u8; 6]);
+
+/// In the usual notation, such as `02:00:00:00:00:01`.
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+}
+
+/// A message from one node to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every message is an advertisement"
+)]
+pub enum Message {
+    /// The sender's state.
+    Advertisement(Advertisement),
+    /// Asks for an advertisement at once.
+    Query,
+    /// The sender has released a VIP. Resent until it is acknowledged.
+    Resignation(Resignation),
+    /// The resignation with this id has arrived.
+    Acknowledgement(u32),
+    /// Asks for the recipient's vote for some addresses.
+    VoteRequest(VoteRequest),
+    /// Answers a vote request: the addresses that the sender grants.
+    Grant(Grant),
+}
+
+/// The state of a node. It is sent to all members at every interval, and at once after a change.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Advertisement {
+    /// Increases with every advertisement of an incarnation, to any recipient.
+    pub sequence: u64,
+    /// Increases with every advertisement that is sent to all members, so that a gap shows packet
+    /// loss. `None` if it is sent to one member, or as a beacon.
+    pub broadcast_sequence: Option<u64>,
+    /// The sender's name.
+    pub name: String,
+    /// The sender's version of chinthe.
+    pub version: String,
+    /// The first bytes of the configuration's digest.
+    pub config: [u8; 8],
+    /// The time until the next advertisement.
+    pub interval: Duration,
+    /// How long the sender may be silent before it counts as dead.
+    pub hang_timeout: Duration,
+    /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall
+    /// clock and sets 0; the driver sets the time when it sends the advertisement.
+    pub wall_clock: u64,
+    /// The sender is stopping. This is its last advertisement.
+    pub leaving: bool,
+    /// The incarnation of the sender's guard, which may resign on the sender's behalf.
+    pub guard: Incarnation,
+    /// That guard has started, so the sender can acquire a VIP at once.
+    pub guard_runs: bool,
+    /// How many services have a usable backend on the sender.
+    pub usable_services: u16,
+    /// What else the sender was seen to do.
+    pub abilities: Abilities,
+    /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
+    #[serde(skip)]
+    pub vips: Vec<VipAdvertisement>,
+    /// When the sender last received an advertisement from each other member.
+    pub last_seen: Vec<LastSeen>,
+    /// What the sender's path checks have found out about other members.
+    pub findings: Findings,
+    /// The voters in the sender's configuration. Empty if it needs no majority.
+    pub voters: Voters,
+    /// The sender grants votes: it needs a majority, and its wait after the start is over (R14 of
+    /// `PROTOCOL.md`).
+    pub can_vote: bool,
+}
+
+/// What a node was seen to do, for the comparison with other nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Abilities {
+    /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
+    /// to 2.
+    pub default_routes: u8,
+    /// The node's ports that other nodes have last found closed. `None` if no node checks them.
+    pub closed_ports: Option<BTreeSet<PortId>>,
+    /// A check of the node's ports has no result yet.
+    pub awaits_check: bool,
+    /// The ports on which the node has accepted a client since their checks began to fail.
+    pub served_ports: BTreeSet<PortId>,
+    /// The node's clients have lately opened more connections than a path check does.
+    pub is_busy: bool,
+}
+
+/// The results of a node's path checks, by the member that they concern.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Findings {
+    /// The closed ports of each member whose ports the node checks. `None` until all checks have a
+    /// result.
+    pub closed_ports: Vec<(MemberId, Option<BTreeSet<PortId>>)>,
+    /// The checks through a VIP that fail, also those on whose ports clients are served.
+    pub failed_checks: Vec<(MemberId, PortId)>,
+}
+
+/// The state of one VIP on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct VipAdvertisement {
+    /// The VIP.
+    pub vip: VipId,
+    /// `Active` only while the kernel has the address.
+    pub state: VipState,
+    /// The node is about to acquire the VIP. No other node may begin to do so (R6 of
+    /// `PROTOCOL.md`).
+    pub claims: bool,
+    /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank
+    /// wait (R4).
+    pub address_answered: bool,
+    /// Increases with every new holder. A node that acquires the VIP takes the highest term it has
+    /// seen, plus one.
+    pub term: u32,
+    /// How long the node has held the VIP; zero if it doesn't. It is sent in tenths of a second.
+    pub held_for: Duration,
+    /// The other member that holds the VIP and is alive. Of several, the one with the highest rank.
+    pub reported_holder: Option<Holder>,
+    /// The MAC address with which the node answers for the VIP.
+    pub mac: Mac,
+
+    /// The node knows that an operator or the VIP's group pins the VIP to it. This and the next
+    /// four fields are the node's rank.
+    pub pinned: bool,
+    /// Set if the node has handed the VIP over because it failed the path checks.
+    pub path_failure: Option<PathFailure>,
+    /// Another candidate does something that the node can't.
+    pub is_worse: bool,
+    /// The effective priority.
+    pub effective_priority: u8,
+    /// The node's position in the VIP's own order of the nodes, the highest first. 0 unless VIPs
+    /// are spread.
+    pub position: u16,
+
+    /// Why the node doesn't replace a living holder of lower priority; `None` if it does.
+    pub restraint: Option<Reason>,
+    /// The node has just started, or is isolated. Worse nodes that start together with it leave the
+    /// VIP to it.
+    pub starting: bool,
+    /// How many backends of the services that the VIP tracks the node reaches.
+    pub reached_backends: u16,
+    /// How long ago the node last reached a backend of each service that the VIP tracks. `None` if
+    /// one of them has no usable backend.
+    pub backends_reached_ago: Option<Duration>,
+    /// A machine on the VIP's network that the node reaches. Other members don't count.
+    pub neighbour: Option<IpAddr>,
+    /// Whether a gateway on the VIP's interface answers. `None` if it has none.
+    pub reaches_gateway: Option<bool>,
+    /// The node is in the VIP's ring: clients may be connected through it. The holder sets this
+    /// only with `active = "all"`.
+    pub in_ring: bool,
+    /// The node gets a share of the new connections. Only with `active = "all"`.
+    pub serves: bool,
+    /// The result of the node's path checks of `reported_holder`.
+    pub path: Verdict,
+
+    /// The open connections on a node from which the VIP has moved, once they are counted. This and
+    /// the following fields are only shown to operators.
+    pub draining_connections: Option<u32>,
+    /// Why the node isn't eligible, if so.
+    pub obstacle: Option<Cause>,
+    /// Why this holder keeps the VIP from the best node that asks for it.
+    pub objection: Option<Objection>,
+}
+
+impl VipAdvertisement {
+    /// Whether the node replaces a living holder of lower priority.
+    pub(crate) fn preempts(&self) -> bool {
+        self.restraint.is_none()
+    }
+
+    /// Whether the node may replace a holder whose priority has not dropped.
+    pub(crate) fn preempts_steady_holder(&self) -> bool {
+        self.preempts() && self.path_failure.is_none()
+    }
+
+    /// Whether the node holds the VIP, but has no usable backend of a service that the VIP tracks.
+    pub(crate) fn has_holder_lost_backends(&self) -> bool {
+        self.state == VipState::Active && self.backends_reached_ago.is_none()
+    }
+}
+
+/// What has followed after a holder failed the path checks and handed its VIP over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathFailure {
+    /// No check of another holder has succeeded since.
+    Unresolved,
+    /// A check of another holder has succeeded.
+    Avoided,
+}
+
+/// Why a holder doesn't hand its VIP to a candidate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Objection {
+    /// The candidate.
+    pub candidate: MemberId,
+    /// The reason.
+    pub reason: Reason,
+    /// The rest of a delay of the failback, rounded up; otherwise 0.
+    pub seconds: u16,
+}
+
+/// The holder of a VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Holder {
+    /// The member.
+    pub member: MemberId,
+    /// The term in which it holds the VIP.
+    pub term: u32,
+}
+
+/// The last advertisement that a node has received from a member. Nodes also learn the addresses of
+/// new members from it, long before gossip delivers them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastSeen {
+    /// The member.
+    pub member: MemberId,
+    /// The address from which it sends.
+    pub address: IpAddr,
+    /// The time since any advertisement of the member arrived.
+    pub age: Duration,
+}
+
+/// A node has released a VIP: its kernel no longer has the address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resignation {
+    /// Numbers the resignations of one incarnation. The acknowledgement repeats it.
+    pub id: u32,
+    /// The released VIP.
+    pub vip: VipId,
+    /// The term of the hold that has ended.
+    pub term: u32,
+    /// The member that takes the VIP at once. The others wait for it.
+    pub successor: Option<MemberId>,
+}
+
+/// A node's request for the votes that it needs to hold VIPs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoteRequest {
+    /// Nanoseconds on the sender's clock. The grant repeats it.
+    pub requested_at: u64,
+    /// How long the votes should be valid.
+    pub valid_for: Duration,
+    /// The voters in the sender's configuration.
+    pub voters: Voters,
+    /// The addresses that the sender holds or is about to acquire.
+    pub addresses: Vec<RequestedAddress>,
+    /// Addresses that the sender may have votes for, and that its kernel doesn't have.
+    pub unused: Vec<IpAddr>,
+}
+
+/// An address in a [`VoteRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestedAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// The VIP that has the address on the sender. Its resignation ends the promise.
+    pub vip: VipId,
+    /// The term of the hold.
+    pub term: u32,
+}
+
+/// The answer to a [`VoteRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// Repeats the request's value.
+    pub requested_at: u64,
+    /// How long the grant is valid, from the time of the request.
+    pub valid_for: Duration,
+    /// The sender's present and recent lists of voters, except that of the request (R20 of
+    /// `PROTOCOL.md`). Usually there are none.
+    pub other_lists: Vec<Voters>,
+    /// The granted addresses.
+    pub addresses: Vec<IpAddr>,
+}

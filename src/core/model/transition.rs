@@ -1,0 +1,175 @@
+//! The record of a VIP's change of state. Log lines, counters, traces and status are all derived
+//! from it.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strum::{EnumString, IntoStaticStr, VariantArray};
+
+use crate::model::{Time, VipId};
+
+/// One change of a VIP's state on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Transition {
+    /// The VIP.
+    pub vip: VipId,
+    /// The state before.
+    pub from: VipState,
+    /// The state after.
+    pub to: VipState,
+    /// The reason.
+    pub cause: Cause,
+    /// When the core decided on it.
+    pub at: Time,
+    /// This node's effective priority at that time.
+    pub priority: u8,
+    /// The term of the hold that begins or ends.
+    pub term: u32,
+    /// The duration of each phase, if `to` is `Active`.
+    pub phases: Option<Phases>,
+}
+
+/// The state of a VIP on one node, with the names of RFC 9568. Advertisements carry the position of
+/// a variant.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum VipState {
+    /// The node is not a candidate: it is starting, or something tracked with weight 0 is unhealthy
+    /// (keepalived: FAULT).
+    #[default]
+    Initialize,
+    /// The node is a candidate and does not hold the VIP.
+    Backup,
+    /// The node holds the VIP.
+    Active,
+}
+
+impl VipState {
+    /// The name in status, logs and metrics.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements carry the position of
+/// a variant: add new ones at the end.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    IntoStaticStr,
+    VariantArray,
+    EnumString,
+    Serialize,
+    Deserialize,
+)]
+#[strum(serialize_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The node became a candidate: it listens, and its backends have been checked.
+    Ready,
+    /// No node held the VIP.
+    Vacant,
+    /// The holder was silent, and its address no longer answered.
+    HolderSilent,
+    /// The holder resigned and named this node, or no better node took the VIP.
+    Resignation,
+    /// Another node has a higher effective priority, or holds fewer of the VIPs that are spread
+    /// over the nodes.
+    Priority,
+    /// An operator has moved the VIP.
+    Moved,
+    /// The node is not ready, or something tracked with weight 0 is unhealthy.
+    Ineligible,
+    /// The interface is missing, is down, or has no carrier.
+    LinkDown,
+    /// The interface has lost its own addresses.
+    WithoutAddress,
+    /// The kernel refuses an address of the VIP, for example because IPv6 is switched off.
+    AddressRefused,
+    /// The node reaches no machine on the VIP's network, but another node does.
+    ClientsUnreachable,
+    /// The node reaches neither peers nor backends.
+    Isolated,
+    /// Another node that takes precedence holds the VIP, too.
+    Conflict,
+    /// The node no longer has the votes of a majority.
+    NoMajority,
+    /// The hold was not renewed in time.
+    HoldExpired,
+    /// The guard has ended, or could not hold the VIP.
+    GuardLost,
+    /// Another program has removed the address repeatedly.
+    AddressRemoved,
+    /// An operator drains the node.
+    Drain,
+    /// The daemon is stopping.
+    Shutdown,
+    /// Another VIP of the same group has moved, or this node can't hold it.
+    Group,
+    /// Other nodes can't reach the services through the VIP.
+    PathFailed,
+    /// A reload has replaced all addresses of the VIP.
+    AddressesReplaced,
+}
+
+impl Cause {
+    /// Whether a node that releases a VIP for this reason still reaches its clients.
+    pub(crate) const fn leaves_holder_working(self) -> bool {
+        matches!(
+            self,
+            Self::Priority
+                | Self::Moved
+                | Self::Ineligible
+                | Self::Drain
+                | Self::Shutdown
+                | Self::Group
+                | Self::Conflict
+                | Self::PathFailed
+        )
+    }
+
+    /// Whether the node has lost its network, which may only be a pause.
+    pub(crate) const fn is_network_fault(self) -> bool {
+        matches!(
+            self,
+            Self::LinkDown | Self::ClientsUnreachable | Self::Isolated
+        )
+    }
+
+    /// The name in logs and metrics.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// How long the phases of a takeover took.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Phases {
+    /// From the old holder's last advertisement until it was suspected. Zero if it resigned.
+    pub detect: Duration,
+    /// From there to the decision to take the VIP.
+    pub elect: Duration,
+    /// From the decision until the kernel had the address.
+    pub assign: Duration,
+}

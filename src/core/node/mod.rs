@@ -1,0 +1,250 @@
+//! The state that all VIPs of a node share. Their state machines read it, and only the core changes
+//! it.
+
+mod readiness;
+mod transfers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use self::readiness::Readiness;
+
+use self::readiness::Facts;
+use self::transfers::TransferWait;
+use crate::election::quorum::Quorum;
+use crate::event::{Effects, Output};
+use crate::members::Members;
+use crate::model::timing::Timing;
+use crate::model::{
+    AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
+};
+use crate::paths::Paths;
+use crate::services::{Service, Services};
+
+/// The longest time that a stopping node waits for connections to end.
+const LONGEST_STOP: Duration = Duration::from_secs(30);
+/// Signals to stop count as one within this time. Systemd's signal arrives twice.
+const SIGNAL_TIME: Duration = Duration::from_millis(300);
+
+/// Everything outside a VIP's own record that its decisions depend on.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub(crate) now: Time,
+    pub(crate) node: &'a NodeState,
+    /// The parts of `node` that nearly every decision needs.
+    pub(crate) me: MemberId,
+    pub(crate) members: &'a Members,
+}
+
+/// The stop of the node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stop {
+    pub(crate) since: Time,
+    /// When all draining connections are cut.
+    pub(crate) cuts_at: Time,
+}
+
+/// This node, and its view of the cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeState {
+    /// Without the VIPs: each VIP's record has its own settings.
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) timing: Timing,
+    pub(crate) vip_count: usize,
+    pub(crate) started_at: Time,
+    pub(crate) members: Members,
+    /// The votes, if a majority has to agree.
+    pub(crate) quorum: Option<Quorum>,
+    /// Whether this node granted votes at its last decision (R14 of `PROTOCOL.md`).
+    pub(crate) can_vote: bool,
+    pub(crate) overrides: Overrides,
+    /// The state that operators have set for this node.
+    pub(crate) admin_state: AdminState,
+    pub(crate) services: Services,
+    pub(crate) readiness: Readiness,
+    pub(crate) transfers: TransferWait,
+    pub(crate) paths: Paths,
+    /// The number of the last advertisement.
+    pub(crate) sequence: u64,
+    /// When the fence closes for the first of the held VIPs.
+    pub(crate) fence_closes_at: Time,
+    /// A guard takes orders.
+    pub(crate) guard_runs: bool,
+    /// When this node last released a VIP.
+    pub(crate) released_at: Option<Time>,
+    pub(crate) stop: Option<Stop>,
+}
+
+impl NodeState {
+    /// A node that has just started, and the settings of its VIPs.
+    pub(crate) fn new(mut settings: Settings, now: Time) -> (Self, Vec<VipSettings>) {
+        let timing = settings.timing();
+        let services = Services::new(&settings);
+        let vips = std::mem::take(&mut settings.vips);
+        let node = Self {
+            timing,
+            vip_count: vips.len(),
+            started_at: now,
+            members: Members::default(),
+            quorum: settings
+                .voters
+                .clone()
+                .map(|voters| Quorum::new(settings.me, voters, timing, now)),
+            can_vote: false,
+            overrides: Overrides::default(),
+            admin_state: AdminState::Ready,
+            services,
+            readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
+            transfers: TransferWait::default(),
+            paths: Paths::default(),
+            sequence: 0,
+            fence_closes_at: now,
+            guard_runs: true,
+            released_at: None,
+            stop: None,
+            settings: Arc::new(settings),
+        };
+        (node, vips)
+    }
+
+    /// Applies new settings, and returns those of the VIPs.
+    pub(crate) fn reload(&mut self, mut settings: Settings, now: Time) -> Vec<VipSettings> {
+        let timing = settings.timing();
+        if timing != self.timing && !self.is_fenced(now) {
+            // A new guard opens a fence with the new duration.
+            self.fence_closes_at = now + timing.fence();
+        }
+        if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
+            quorum.reload(voters, timing, now);
+        }
+        self.services.reload(&settings);
+        self.readiness.reload(settings.expected_peers, timing);
+        self.vip_count = settings.vips.len();
+        let vips = std::mem::take(&mut settings.vips);
+        self.settings = Arc::new(settings);
+        self.timing = timing;
+        vips
+    }
+
+    /// Continues slow starts, removes expired members, and updates the readiness.
+    pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
+        let Self {
+            members,
+            services,
+            transfers,
+            ..
+        } = self;
+        services.update(now, effects);
+        for (member, address) in members.remove_expired(now) {
+            services
+                .list
+                .iter_mut()
+                .for_each(|service| service.remove_views(member));
+            effects.push(Output::MemberRemoved { member, address });
+            effects.wakes_all_vips = true;
+        }
+        transfers.update(members, now);
+        let facts = Facts {
+            listening: services.are_listening(),
+            round_complete: services.is_round_complete(),
+            is_receiving: transfers.is_receiving(members, now),
+            peers_seen: members.iter().len(),
+            peers_ready: if self.readiness.has_just_started(now) {
+                members.count_ready()
+            } else {
+                0
+            },
+            peers_gone: members.all_gone(now),
+            peers_lost: members.all_lost(now),
+            backends_reached: services.reaches_backend(),
+            backends_failed: services.has_failed_backend(),
+        };
+        let was_ready = self.is_ready();
+        let obstacle = self.readiness.obstacle();
+        if self.readiness.update(&facts, now) {
+            self.services.start_round(effects);
+        }
+        effects.revision += u64::from(was_ready != self.is_ready());
+        effects.wakes_all_vips |= obstacle != self.readiness.obstacle();
+        let can_vote = self.votes_from().is_some_and(|at| now >= at);
+        if std::mem::replace(&mut self.can_vote, can_vote) != can_vote {
+            effects.publish_node_change();
+        }
+    }
+
+    /// When this node begins to vote; `None` without a majority.
+    fn votes_from(&self) -> Option<Time> {
+        self.quorum.as_ref().map(Quorum::grants_from)
+    }
+
+    /// Whether a majority is needed, and this node isn't among its own voters.
+    pub(crate) fn is_unlisted(&self) -> bool {
+        let voters = self.settings.voters.as_ref();
+        voters.is_some_and(|voters| !voters.contains(self.settings.me))
+    }
+
+    /// The first moment after `time` at which all VIPs need a decision without an input: a member
+    /// has been silent for long enough, the fence closes, or this node begins to vote or may
+    /// rebalance again.
+    pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
+        let timeouts = self
+            .members
+            .iter()
+            .flat_map(|(_, member)| member.timeouts());
+        timeouts
+            .chain([self.fence_closes_at])
+            .chain(self.votes_from())
+            .chain(self.rebalances_from())
+            .filter(|at| time < *at)
+            .min()
+    }
+
+    /// When this node may give the next spread VIP away. The members' advertisements first have to
+    /// show the last one that it has released.
+    pub(crate) fn rebalances_from(&self) -> Option<Time> {
+        Some(self.released_at? + self.timing.interval * 2)
+    }
+
+    /// Records that the guard has removed the addresses of a VIP.
+    pub(crate) fn record_release(&mut self, resignation: Resignation, now: Time) {
+        self.released_at = Some(now);
+        if let Some(quorum) = &mut self.quorum {
+            quorum.record_resignation(self.settings.me, resignation.vip, resignation.term);
+        }
+    }
+
+    /// Each service with its settings, in the file's order.
+    pub(crate) fn configured_services(&self) -> impl Iterator<Item = (&ServiceSettings, &Service)> {
+        let all = self.settings.services.iter();
+        all.filter_map(|settings| Some((settings, self.services.get(settings.id)?)))
+    }
+
+    pub(crate) fn context(&self, now: Time) -> Context<'_> {
+        Context {
+            now,
+            node: self,
+            me: self.settings.me,
+            members: &self.members,
+        }
+    }
+
+    /// An operator who asks a second time does not want to wait for connections.
+    pub(crate) fn record_stop_request(&mut self, now: Time) {
+        let stop = self.stop.get_or_insert(Stop {
+            since: now,
+            cuts_at: now + LONGEST_STOP,
+        });
+        if now.since(stop.since) > SIGNAL_TIME {
+            stop.cuts_at = Time::ZERO;
+        }
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.obstacle().is_none() && self.stop.is_none()
+    }
+
+    /// Whether the fence blocks this node's VIPs, because the last beacon is too long ago.
+    fn is_fenced(&self, now: Time) -> bool {
+        now >= self.fence_closes_at
+    }
+}
