@@ -378,7 +378,7 @@ settings! {
     VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Optional("\"eth1\""), Reload,
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }. Default: the interface that has an address in the subnet of the first virtual IP address.";
     VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS, &[]), Default("\"holder\""), Reload,
-        "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections.";
+        "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections to services and to `local_ports`.";
     VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
         "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: a node that serves it has it on the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,

@@ -16,7 +16,7 @@ pub const TUNNEL: &str = "chinthe0";
 /// The largest number of [`SpreadPorts`]. The holder compares each packet with them.
 pub const MAX_SPREAD_PORTS: usize = 256;
 
-/// Consecutive ports at which the proxy serves VIPs with `active = "all"`.
+/// Consecutive ports at which the proxy or local programs serve VIPs with `active = "all"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SpreadPorts {
     /// TCP or UDP.
@@ -42,9 +42,15 @@ fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
     let all = services
         .iter()
         .flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
-    let sorted: BTreeSet<_> = all
+    let mut sorted: BTreeSet<_> = all
         .filter(|(_, at)| spread.iter().any(|vip| vip.is_served_at(at.ip())))
         .collect();
+    for vip in spread {
+        for address in &vip.addresses {
+            let ports = vip.local_ports.iter();
+            sorted.extend(ports.map(|port| (Transport::Tcp, SocketAddr::new(address.ip, *port))));
+        }
+    }
     let mut ranges: Vec<SpreadPorts> = Vec::new();
     for (transport, at) in sorted {
         let is_continued = |range: &&mut SpreadPorts| {
@@ -119,17 +125,20 @@ pub(super) fn resolve_spreading(
             exclude(
                 &what,
                 "the holder compares each packet with them",
-                "use consecutive ports in `listen`",
+                "use consecutive ports in `listen` and `local_ports`",
             );
         }
-        if own.is_empty() && !vip.addresses.is_empty() {
-            let message = format!("{option} needs a service that listens on the virtual IP");
+        let has_local_ports = !vip.local_ports.is_empty();
+        if own.is_empty() && !has_local_ports && !vip.addresses.is_empty() {
+            let message = format!(
+                "{option} needs a service that listens on the virtual IP, or `local_ports`"
+            );
             findings.absence(
                 &span,
                 message,
-                "only the clients of a `[[service]]` are spread over the nodes",
+                "for haproxy or nginx on the nodes, add their ports: `local_ports = [80, 443]`",
             );
         }
-        vip.checks_spreading = own.iter().any(|service| service.path_check);
+        vip.checks_spreading = has_local_ports || own.iter().any(|service| service.path_check);
     }
 }

@@ -29,6 +29,9 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// The unit in which the age of a hold is sent.
 const TENTH: Duration = Duration::from_millis(100);
 
+/// The number of single bits in [`Entry::flags`].
+const FLAGS: usize = 9;
+
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
     let entries: Vec<Entry> = match message {
@@ -77,7 +80,7 @@ struct Entry {
     vip: [u8; 8],
     state: VipState,
     effective_priority: u8,
-    /// The first flag is the lowest bit.
+    /// The first flag is the lowest bit. The seven highest bits are the number of failed checks.
     flags: u16,
     term: u32,
     mac: Mac,
@@ -99,7 +102,7 @@ struct Entry {
 
 impl Entry {
     fn pack(vip: &VipAdvertisement) -> Self {
-        let flags = [
+        let flags: [bool; FLAGS] = [
             vip.claims,
             vip.reaches_gateway.is_some(),
             vip.reaches_gateway == Some(true),
@@ -117,7 +120,9 @@ impl Entry {
             flags: flags
                 .iter()
                 .rev()
-                .fold(0, |bits, flag| bits << 1 | u16::from(*flag)),
+                .fold(vip.failed_checks.into(), |bits, flag| {
+                    bits << 1 | u16::from(*flag)
+                }),
             term: vip.term,
             mac: vip.mac,
             position: vip.position,
@@ -206,6 +211,7 @@ impl Entry {
             starting,
             is_worse,
             address_answered,
+            failed_checks: (self.flags >> FLAGS) as u8,
         }
     }
 }
@@ -275,6 +281,7 @@ mod tests {
                 in_ring: true,
                 draining_connections: Some(70_000),
                 serves: true,
+                failed_checks: 0,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
                 obstacle: Some(Cause::LinkDown),
@@ -372,9 +379,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_can_advertise_that_it_is_starting() {
+    fn a_node_can_advertise_that_it_is_starting_and_that_checks_fail() {
         let mut advertisement = advertisement();
         advertisement.vips[0].starting = true;
+        advertisement.vips[0].failed_checks = 127;
         let message = Message::Advertisement(advertisement);
         assert_eq!(decode(&encode(&message)), Ok(message));
     }

@@ -64,6 +64,9 @@ pub enum Reason {
     GatewaySilent,
     /// The node has no default route, and another node has one.
     NoDefaultRoute,
+    /// More tracked checks fail on the node than on another one. Only for a VIP with `local_ports`
+    /// that all nodes announce by a route.
+    CheckFailed,
 }
 
 impl Reason {

@@ -33,6 +33,9 @@ const RETURN_TIME: Duration = Duration::from_secs(10);
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
+/// An advertisement has seven bits for the number of failed checks.
+const MAX_FAILED_CHECKS: usize = 127;
+
 /// This node as a candidate for one VIP.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
@@ -248,7 +251,22 @@ impl Candidate {
             abilities: &node.paths.abilities,
             usable_services: node.services.count_usable(),
             reaches_gateway: self.reaches_gateway,
+            failed_checks: self.count_failed_checks(context),
         }
+    }
+
+    /// See [`VipAdvertisement::failed_checks`](crate::VipAdvertisement::failed_checks). A check
+    /// without a result counts, so that a starting node gets no clients before its program runs.
+    pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
+        let vip = &self.settings;
+        if !(vip.is_all_active && vip.has_local_ports) {
+            return 0;
+        }
+        let failed = vip.track.iter().filter(|(tracked, weight)| {
+            let result = context.node.services.result(*tracked);
+            matches!(tracked, Tracked::Check(_)) && result.verdict.is_up() != Some(!weight.reverse)
+        });
+        failed.take(MAX_FAILED_CHECKS).count() as u8
     }
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {

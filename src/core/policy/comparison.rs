@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | its gateway answers | ARP or ND on the VIP's interface | always |
 //! | it has a default route | a route lookup | with `active = "all"` |
+//! | its tracked checks pass | `[[check]]` | with `local_ports` and `active = "all"`, if a router spreads |
 //! | it accepts on each port | another node's path checks | not for a single holder, which is checked through the VIP instead |
 //! | it has a backend for each service | its health checks | with `active = "all"`, and for a node that is about to get the VIP after a fault |
 
@@ -30,6 +31,7 @@ pub(super) struct Measured<'a> {
     pub(super) abilities: &'a Abilities,
     pub(super) usable_services: u16,
     pub(super) reaches_gateway: Option<bool>,
+    pub(super) failed_checks: u8,
 }
 
 /// The abilities that only count in some situations.
@@ -53,6 +55,7 @@ impl<'a> Measured<'a> {
             abilities: &advertisement.abilities,
             usable_services: advertisement.usable_services,
             reaches_gateway: vip.reaches_gateway,
+            failed_checks: vip.failed_checks,
         }
     }
 
@@ -72,6 +75,12 @@ impl<'a> Measured<'a> {
             (
                 Reason::NoDefaultRoute,
                 vip.is_all_active && theirs.default_routes > own.default_routes,
+            ),
+            // A failed check takes a node's share, and only its weight moves the VIP. But the holder of
+            // a routed VIP always announces the route, so it has to hand over to lose its share.
+            (
+                Reason::CheckFailed,
+                vip.is_routed && self.failed_checks > other.failed_checks,
             ),
             (Reason::PortClosed, counts.ports && has_closed_port()),
             (

@@ -390,8 +390,10 @@ impl VipInstance {
         }
     }
 
-    /// With `active = "all"`: ends the connections that only the holder may have. A router spreads
-    /// the clients of all ports, so then no node is special.
+    /// With `active = "all"`: resets the connections at the ports that only the holder serves. Those
+    /// of services and at `local_ports` continue, unless the new holder's packets turn out not to
+    /// arrive here within `drain_timeout`. A router spreads the clients of all ports, so with a route
+    /// nothing is reset.
     fn reset_as_former_holder(&mut self, now: Time) {
         let vip = &self.candidate.settings;
         let is_cut_off = !self.membership.works();
@@ -399,7 +401,7 @@ impl VipInstance {
             |(at, _): &mut (Time, Cause)| is_cut_off || now.since(*at) >= vip.drain_timeout;
         let reset = Reset {
             stranded: false,
-            local_ports: self.released.take_if(is_over).is_some(),
+            local_ports: self.released.take_if(is_over).is_some() && is_cut_off,
             other_ports: std::mem::take(&mut self.owes_resets),
         };
         if vip.is_routed || reset == Reset::default() {
@@ -678,6 +680,7 @@ impl VipInstance {
             is_worse: self.shortfall().is_some(),
             is_doubted: self.candidate.doubt(context).is_some(),
             is_candidate: self.candidate.obstacle.is_none(),
+            failed_checks: self.candidate.count_failed_checks(context),
         }
     }
 
@@ -751,6 +754,7 @@ impl VipInstance {
                 .draining_connections()
                 .map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
             serves: self.membership.serves,
+            failed_checks: own.count_failed_checks(context),
             address_answered: self.election.is_address_answered(),
             obstacle: own.obstacle,
             objection: self.objection,

@@ -99,6 +99,8 @@ pub(super) struct Role {
     pub(super) is_worse: bool,
     /// That may be so. This node keeps its share, but gets no new one.
     pub(super) is_doubted: bool,
+    /// See [`VipAdvertisement::failed_checks`].
+    pub(super) failed_checks: u8,
 }
 
 impl Membership {
@@ -167,7 +169,7 @@ impl Membership {
             .into_iter()
             .filter(|other| !other.is_skipped && other.vip.serves)
             .collect();
-        self.serves = vip.is_all_active && self.may_serve(vip, role, others.is_empty(), context);
+        self.serves = vip.is_all_active && self.may_serve(vip, role, &others, context);
         self.serving = others
             .iter()
             .map(|other| other.id)
@@ -296,12 +298,13 @@ impl Membership {
         Ring::default()
     }
 
-    /// `is_alone`: no other node serves.
+    /// Whether this node gets a share of the new connections. `serving` are the other nodes that
+    /// have one.
     fn may_serve(
         &mut self,
         vip: &VipSettings,
         role: Role,
-        is_alone: bool,
+        serving: &[Other<'_>],
         context: &Context<'_>,
     ) -> bool {
         let Context {
@@ -310,10 +313,15 @@ impl Membership {
         let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else {
             return false;
         };
+        // Only nodes with a share are compared, so a check that fails everywhere takes no share.
+        let is_worse = role.is_worse
+            || serving
+                .iter()
+                .any(|other| other.vip.failed_checks < role.failed_checks);
         if role.holds {
-            // A failed check leaves no VIP without a node. A holder announces its route in any
-            // case.
-            return is_alone || vip.is_routed || !role.is_worse;
+            // If no other node serves, a worse holder is better than none. A holder announces its
+            // route in any case.
+            return serving.is_empty() || vip.is_routed || !is_worse;
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
         self.wake_at(Some(known_at).filter(|at| now < *at));
@@ -321,7 +329,7 @@ impl Membership {
         let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
         now >= known_at
             && is_reached
-            && !role.is_worse
+            && !is_worse
             && (self.serves || !role.is_doubted)
             && node
                 .quorum

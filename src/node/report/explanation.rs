@@ -363,6 +363,7 @@ fn reason_text(
             "its gateway doesn't answer, and that of another node does; check its routes".into()
         }
         Reason::NoDefaultRoute => "it has no default route, and another node has one".into(),
+        Reason::CheckFailed => "a tracked check fails there, and passes on another node".into(),
         Reason::BackendsUnconfirmed => {
             format!(
                 "it would use other backends than `{name}`; it waits for `rise` or `fall` health checks"
