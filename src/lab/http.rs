@@ -8,8 +8,8 @@ use std::time::Duration;
 /// The time limit for each read and write.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest answer in bytes: many times the metrics of a large cluster.
-const LONGEST_ANSWER: u64 = 16 * 1024 * 1024;
+/// The longest answer in bytes: several times the metrics of 10,000 backends.
+const LONGEST_ANSWER: u64 = 128 * 1024 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer {
