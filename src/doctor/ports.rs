@@ -1,4 +1,5 @@
-//! The ports that the daemon opens: free, or used by the daemon of this node.
+//! The ports that the daemon opens: free, or used by the daemon of this node. And the ports of local
+//! programs, which have to be in the host's network.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
@@ -7,6 +8,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::{Case, Finding};
 use chinthe_peers as peers;
+use chinthe_privileged::probes::published_ports;
 use chinthe_proxy as proxy;
 use chinthe_wire::beacon;
 
@@ -52,6 +54,28 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
                 &purpose,
                 proxy::check_port_is_free(service.transport, address),
             );
+        }
+    }
+    findings.extend(check_local_ports(case));
+    findings
+}
+
+/// A connection behind a published port has no socket on the node, so the ring doesn't find it.
+fn check_local_ports(case: &Case) -> Vec<Finding> {
+    // Only root can read the rules. The check of the firewall reports that.
+    let published = published_ports().unwrap_or_default();
+    let mut findings = Vec::new();
+    for vip in &case.config.vips {
+        for port in &vip.local_ports {
+            if published.iter().any(|ports| ports.contains(port)) {
+                findings.push(Finding::warning(
+                    format!(
+                        "port {port} of `local_ports` of `{}` is a published port (DNAT): its connections can end when the VIP moves or a share changes",
+                        vip.name
+                    ),
+                    "give the container the host's network: `--network host`, or `hostNetwork: true`",
+                ));
+            }
         }
     }
     findings

@@ -6,6 +6,7 @@ use std::io;
 use rustix::net::netlink::NETFILTER;
 
 use crate::guard::ring;
+pub use crate::netlink::forward_rules::published_ports;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
 use crate::netlink::{Attributes, open_socket, request};

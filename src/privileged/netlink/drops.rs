@@ -31,7 +31,7 @@ pub(super) struct Chain {
 /// The first chains of other programs that drop or reject packets, by default or by one of their
 /// own rules.
 pub(crate) fn dropping() -> io::Result<Vec<String>> {
-    let chains = chains()?
+    let chains = chains("filter")?
         .into_iter()
         .filter(|chain| !chain.table.starts_with("chinthe"));
     let dropping =
@@ -39,7 +39,8 @@ pub(crate) fn dropping() -> io::Result<Vec<String>> {
     Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
 }
 
-pub(super) fn chains() -> io::Result<Vec<Chain>> {
+/// The base chains of this type: `filter` or `nat`.
+pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
     let reply = request_first(
         &open_socket(Some(NETFILTER), 0)?,
         &dump_chains(),
@@ -48,24 +49,24 @@ pub(super) fn chains() -> io::Result<Vec<Chain>> {
     Ok(reply
         .accepted()?
         .iter()
-        .filter_map(|chain| Chain::read(chain))
+        .filter_map(|chain| Chain::read(chain, kind))
         .collect())
 }
 
 impl Chain {
-    fn read(message: &[u8]) -> Option<Self> {
+    fn read(message: &[u8], kind: &str) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
         let hook = number(
             attributes(chain, NFTA_CHAIN_HOOK).next()?,
             NFTA_HOOK_HOOKNUM,
         )?;
-        let is_filter = FAMILIES.contains(&family)
+        let is_wanted = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
-            && text(chain, NFTA_CHAIN_TYPE)? == "filter";
+            && text(chain, NFTA_CHAIN_TYPE)? == kind;
         let table = text(chain, NFTA_TABLE_NAME)?;
         let name = text(chain, NFTA_CHAIN_NAME)?;
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
-        is_filter.then_some(Self {
+        is_wanted.then_some(Self {
             family,
             table,
             name,

@@ -2,16 +2,17 @@
 //! those of the kernel's `linux/netfilter/nf_tables.h`, `xt_conntrack.h` and `xt_tcpudp.h`.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use super::drops::{Chain, MAX_RULES, chains, text};
-use super::nf_tables::FORWARD;
+use super::nf_tables::{FORWARD, PREROUTING};
 use super::uapi::*;
 use super::{attributes, number};
 use crate::forwarding::firewall::{Condition, DroppingChain, ESTABLISHED, Field, Manager};
 
 /// Kubernetes has tens of thousands of rules. What is beyond these limits may accept anything.
 const MAX_VISITED_CHAINS: usize = 60;
-const MAX_ACCEPTING_RULES: usize = 400;
+const MAX_FOUND_RULES: usize = 400;
 
 const NFTA_MATCH_INFO: u16 = 3;
 
@@ -20,6 +21,7 @@ const NFTA_MATCH_INFO: u16 = 3;
 enum Action {
     Continue,
     Accept,
+    Dnat,
     Drop,
     Return,
     Jump(String),
@@ -28,15 +30,11 @@ enum Action {
 /// The forward chains of other programs that drop by their policy, or by a rule without conditions.
 pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
     let mut dropping = Vec::new();
-    for chain in chains()? {
+    for chain in chains("filter")? {
         if chain.hook != FORWARD || chain.table.starts_with("chinthe") {
             continue;
         }
-        let mut search = Search {
-            base: &chain,
-            visited: Vec::new(),
-            accepting: Vec::new(),
-        };
+        let mut search = Search::new(&chain, Action::Accept);
         let last_action = search.read(&chain.name, &[])?;
         if chain.drops_by_default || last_action == Action::Drop {
             let family = match i32::from(chain.family) {
@@ -48,26 +46,65 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
                 name: format!("{family} {} {}", chain.table, chain.name),
                 manager: search.manager(),
                 family: chain.family,
-                accepting: search.accepting,
+                accepting: search.found,
             });
         }
     }
     Ok(dropping)
 }
 
-struct Search<'a> {
-    base: &'a Chain,
-    visited: Vec<String>,
-    accepting: Vec<Vec<Condition>>,
+/// The destination ports that other programs redirect with DNAT, as Docker does for a published
+/// port. Rules with a set of ports, and those of iptables-legacy, are not found.
+pub fn published_ports() -> io::Result<Vec<RangeInclusive<u16>>> {
+    let mut conditions = Vec::new();
+    for chain in chains("nat")? {
+        if chain.hook == PREROUTING && !chain.table.starts_with("chinthe") {
+            let mut search = Search::new(&chain, Action::Dnat);
+            search.read(&chain.name, &[])?;
+            conditions.extend(search.found.into_iter().flatten());
+        }
+    }
+    let port = |bytes: Vec<u8>| Some(u16::from_be_bytes(bytes.try_into().ok()?));
+    let ranges = conditions
+        .into_iter()
+        .filter_map(|condition| match condition {
+            Condition::Range {
+                field: Field::DestinationPort,
+                first,
+                last,
+                is_negated: false,
+                ..
+            } => Some(port(first)?..=port(last)?),
+            _ => None,
+        });
+    Ok(ranges.collect())
 }
 
-impl Search<'_> {
-    /// Collects the accepting rules of a chain that gets the packets which meet `outer`. Returns the
+/// A search for the rules with one action, in a base chain and in the chains that it jumps to.
+struct Search<'a> {
+    wanted: Action,
+    base: &'a Chain,
+    visited: Vec<String>,
+    /// The conditions of each rule that has the action.
+    found: Vec<Vec<Condition>>,
+}
+
+impl<'a> Search<'a> {
+    fn new(base: &'a Chain, wanted: Action) -> Self {
+        Self {
+            wanted,
+            base,
+            visited: Vec::new(),
+            found: Vec::new(),
+        }
+    }
+
+    /// Collects the wanted rules of a chain that gets the packets which meet `outer`. Returns the
     /// action of the rule that ends the chain for all packets, if there is one.
     fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
         let unread = [outer, &[Condition::Unknown]].concat();
-        if self.visited.len() >= MAX_VISITED_CHAINS || self.accepting.len() >= MAX_ACCEPTING_RULES {
-            self.accepting.push(unread);
+        if self.visited.len() >= MAX_VISITED_CHAINS || self.found.len() >= MAX_FOUND_RULES {
+            self.found.push(unread);
             return Ok(Action::Continue);
         }
         self.visited.push(name.to_owned());
@@ -75,7 +112,7 @@ impl Search<'_> {
         for rule in &rules {
             let (conditions, action) = read_rule(rule);
             match action {
-                Action::Accept => self.accepting.push([outer, &conditions].concat()),
+                _ if action == self.wanted => self.found.push([outer, &conditions].concat()),
                 Action::Jump(next) => {
                     let last_action = self.read(&next, &[outer, &conditions].concat())?;
                     if conditions.is_empty() && last_action == Action::Drop {
@@ -83,11 +120,11 @@ impl Search<'_> {
                     }
                 }
                 Action::Drop | Action::Return if conditions.is_empty() => return Ok(action),
-                Action::Drop | Action::Return | Action::Continue => {}
+                _ => {}
             }
         }
         if rules.len() >= MAX_RULES {
-            self.accepting.push(unread);
+            self.found.push(unread);
         }
         Ok(Action::Continue)
     }
@@ -142,10 +179,12 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             "match" => conditions.extend(read_match(data).unwrap_or(vec![Condition::Unknown])),
             "immediate" => action = read_verdict(data).unwrap_or(action),
             "reject" => action = Action::Drop,
-            "target" if text(data, NFTA_TARGET_NAME).is_some_and(|name| name == "REJECT") => {
-                action = Action::Drop;
-            }
-            "target" => {}
+            "nat" => action = Action::Dnat,
+            "target" => match text(data, NFTA_TARGET_NAME).as_deref() {
+                Some("REJECT") => action = Action::Drop,
+                Some("DNAT") => action = Action::Dnat,
+                _ => {}
+            },
             _ => {
                 field = None;
                 conditions.push(Condition::Unknown);

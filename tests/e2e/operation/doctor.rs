@@ -19,6 +19,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
     test_fn!(a_wrong_interface_is_named_by_doctor),
     test_fn!(a_port_in_use_is_named_by_doctor),
+    test_fn!(a_published_port_in_local_ports_is_named_by_doctor),
     test_fn!(another_secret_is_named_by_doctor),
     test_fn!(a_clock_that_is_wrong_is_named_by_doctor),
     test_fn!(a_typo_and_a_missing_priority_are_named_by_check),
@@ -147,6 +148,37 @@ fn a_port_in_use_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
         "error",
         "port 0.0.0.0:80, service `myweb`: in use by another program",
     )
+}
+
+fn a_published_port_in_local_ports_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    if !is_installed("nft", "nftables") || !is_installed("iptables-nft", "iptables") {
+        return Ok(());
+    }
+    let lab = prepare(sandbox)?;
+    rewrite(
+        &lab,
+        "[[vip]]\n",
+        "[[vip]]\nlocal_ports = [443, 444, 445]\n",
+    )?;
+    let ha1 = lab.node("ha1")?;
+    host::prepare(ha1)?;
+    // Docker's rules for one port, and a rule of nft(8) for another.
+    let script = "iptables-nft -t nat -N DOCKER
+        iptables-nft -t nat -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
+        iptables-nft -t nat -A DOCKER ! -i docker0 -p tcp --dport 443 -j DNAT --to 172.17.0.2:445
+        nft 'table ip other { chain published { type nat hook prerouting priority -100;
+            tcp dport 444 dnat to 172.17.0.3; }; }'";
+    ha1.machine()
+        .command("sh")
+        .args(["-ec", script])
+        .succeed()?;
+    assert_finds(&lab, 0, "warning", "port 443 of `local_ports`")?;
+    let (_, text) = doctor(ha1)?;
+    assert!(
+        text.contains("port 444 of") && !text.contains("port 445 of"),
+        "{text}"
+    );
+    Ok(())
 }
 
 fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
