@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::guard::{Reset, VipOrder, VipReport};
 use crate::model::{
-    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, Incarnation,
-    LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation, ResolvedAddress,
-    ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
+    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, ConnectionList,
+    Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation,
+    ResolvedAddress, ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
 };
 use crate::paths;
 
@@ -101,6 +101,8 @@ pub enum Input {
     Listening { service: ServiceId, listening: bool },
     /// The result of [`Output::CountConnections`].
     ConnectionsCounted { vip: VipId, connections: u64 },
+    /// The guard has listed some of this node's connections, for the other members.
+    ConnectionsListed(ConnectionList),
     /// The kernel does not allow a VIP to drain. Its open connections have ended.
     NotDraining { vip: VipId },
     /// Whether the kernel refuses the rules that pass packets to other nodes.
@@ -192,6 +194,7 @@ impl Input {
                 | Self::AddressAnswered { .. }
                 | Self::Addition { .. }
                 | Self::ConnectionsCounted { .. }
+                | Self::ConnectionsListed(_)
                 | Self::Received { .. }
                 | Self::HealthChecked { .. }
                 | Self::HealthRepeated { .. }
@@ -240,6 +243,8 @@ pub enum Output {
         vip: VipId,
         service: Option<ServiceId>,
     },
+    /// Let the guard send a SYN-ACK to these clients of a dead node, so that they get a reset.
+    ResetClients(ConnectionList),
     /// Run these path checks from now on. One whose number is known continues.
     CheckPaths(BTreeMap<u64, paths::Check>),
     /// The guard should try to reach this machine on a VIP's network, because another node reaches

@@ -48,6 +48,8 @@ pub(super) struct GuardSupervisor {
     /// The addresses that the next guard has to remove from where they were.
     former_addresses: BTreeSet<IpAddr>,
     foreign_addresses: BTreeMap<VipId, ForeignAddress>,
+    /// See [`Report::LocalConnections`].
+    pub(super) local_connections: BTreeMap<VipId, u64>,
     /// The VIPs to whose subnets this node has no route.
     unknown_subnets: BTreeSet<VipId>,
     /// Why there is no fence. `None` while there is one.
@@ -109,6 +111,7 @@ impl GuardSupervisor {
             rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
             foreign_addresses: BTreeMap::new(),
+            local_connections: BTreeMap::new(),
             unknown_subnets: BTreeSet::new(),
             fence_missing: Some("not set up yet".into()),
             nodes: BTreeSet::new(),
@@ -343,7 +346,9 @@ impl GuardSupervisor {
                 self.rejected.insert(part, reason);
             }
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
+            Report::LocalConnections(counts) => self.local_connections = counts,
             Report::Vip(..)
+            | Report::Connections(_)
             | Report::Copies { .. }
             | Report::DroppingChains(_)
             | Report::FenceInstalled

@@ -11,6 +11,7 @@ pub mod ndp;
 pub mod proxy_header;
 pub mod seal;
 pub mod spread_check;
+pub mod tcp;
 pub mod vrrp;
 
 use rustix::rand::{GetRandomFlags, getrandom};

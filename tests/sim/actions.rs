@@ -85,6 +85,7 @@ impl World {
             }
             Output::PoolsChanged
             | Output::TryNeighbour { .. }
+            | Output::ResetClients(_)
             | Output::BackendChanged { .. }
             | Output::OverrideChanged { .. } => {
                 self.schedule_publication(index);

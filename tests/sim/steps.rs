@@ -177,7 +177,10 @@ impl World {
             Message::VoteRequest(_) => self.machines[from].answers(0),
             Message::Grant(_) => self.machines[to].answers(0),
             Message::Acknowledgement(_) => true,
-            Message::Advertisement(_) | Message::Query | Message::Resignation(_) => false,
+            Message::Advertisement(_)
+            | Message::Query
+            | Message::Resignation(_)
+            | Message::Connections(_) => false,
         };
         (!is_routine && self.machines[to].daemon.is_some()).then(|| message_name(message))
     }
@@ -196,6 +199,7 @@ pub(crate) fn message_name(message: &Message) -> &'static str {
         Message::Acknowledgement(_) => "acknowledgement",
         Message::VoteRequest(_) => "request",
         Message::Grant(_) => "grant",
+        Message::Connections(_) => "connections",
     }
 }
 

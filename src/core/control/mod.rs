@@ -9,6 +9,7 @@ mod receive;
 pub mod round;
 mod saved;
 pub mod supervisor;
+mod waiting_clients;
 pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ pub use self::saved::SavedState;
 use self::advertise::Advertiser;
 use self::agenda::Agenda;
 use self::path_plan::PathPlan;
+use self::waiting_clients::WaitingClients;
 use crate::election::quorum::Quorum;
 use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
@@ -62,6 +64,7 @@ pub struct Core {
     decided_at: Time,
     agenda: Agenda,
     path_plan: PathPlan,
+    waiting_clients: WaitingClients,
     effects: Effects,
 }
 
@@ -87,6 +90,7 @@ impl Core {
             decided_at: now,
             agenda,
             path_plan: PathPlan::default(),
+            waiting_clients: WaitingClients::default(),
             effects: Effects::default(),
             node,
         }
@@ -195,6 +199,12 @@ impl Core {
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| vip.record_count(connections));
+            }
+            Input::ConnectionsListed(list) => {
+                for (to, _) in node.members.alive_or_suspect(now) {
+                    let message = Message::Connections(list.clone());
+                    effects.push(Output::Send { to, message });
+                }
             }
             Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
             Input::RingRefused(is_refused) => {
@@ -405,6 +415,7 @@ impl Core {
             self.outbox.deadline(),
             self.node.readiness.deadline(),
             self.apply_overrides_at,
+            self.waiting_clients.deadline,
             self.node.services.slow_start_deadline(),
             self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
@@ -439,6 +450,22 @@ impl Core {
         self.advertiser
             .update(&mut self.node, &self.vips, now, &mut self.effects);
         self.send_replies(now);
+        self.reset_waiting_clients(now);
+    }
+
+    /// Lets the guard reset the clients of dead nodes, at the VIPs that this node holds. While a
+    /// ring is in doubt, the kernel would drop the clients' replies.
+    fn reset_waiting_clients(&mut self, now: Time) {
+        let resets = |id| {
+            let vip = self.vip_positions.get(&id).map(|at| &self.vips[*at]);
+            vip.is_some_and(|vip| vip.is_holding() && !vip.ring().is_in_doubt)
+        };
+        for list in self
+            .waiting_clients
+            .take_due(&self.node.members, resets, now)
+        {
+            self.effects.push(Output::ResetClients(list));
+        }
     }
 
     /// Decides the VIPs at these positions, and those that depend on them: the rest of their

@@ -55,6 +55,7 @@ impl Core {
                 self.receive_vote_request(from, incarnation, request, now);
             }
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
+            Message::Connections(list) => self.waiting_clients.record(from, incarnation, list, now),
         }
     }
 

@@ -148,6 +148,7 @@ impl Supervisor {
                 .into_iter()
                 .collect(),
             Report::Started => self.handle_start(core),
+            Report::Connections(list) => vec![Input::ConnectionsListed(list.clone())],
             Report::FenceInstalled => vec![Input::FenceInstalled],
             Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
             _ => Vec::new(),

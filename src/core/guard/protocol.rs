@@ -1,12 +1,12 @@
 //! What daemon and guard send each other about VIPs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::ring::Ring;
-use crate::model::{LinkState, Mac, Time, VipId};
+use crate::model::{ConnectionList, LinkState, Mac, Time, VipId};
 
 /// The settings of one VIP for a guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,6 +171,12 @@ pub enum Report {
         /// The host's firewall drops them. False: they leave again, or no ring is left.
         are_dropped: bool,
     },
+    /// Some of this node's open connections. The guard lists all of them in each
+    /// [`ConnectionList::INTERVAL`].
+    Connections(ConnectionList),
+    /// The number of open connections at the `local_ports` of each VIP that has some. The guard
+    /// counts them when it lists the connections.
+    LocalConnections(BTreeMap<VipId, u64>),
     /// The chains of the host's firewall that drop packets, as table and chain.
     DroppingChains(Vec<String>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.

@@ -52,6 +52,37 @@ pub enum Message {
     VoteRequest(VoteRequest),
     /// Answers a vote request: the addresses that the sender grants.
     Grant(Grant),
+    /// Some of the sender's open connections. It has no acknowledgement, and no part in the election.
+    Connections(ConnectionList),
+}
+
+/// Some of the open TCP connections that one node has at the addresses of a VIP. If the node dies,
+/// the holder resets them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionList {
+    /// The VIP.
+    pub vip: VipId,
+    /// At most [`MAX_LENGTH`](Self::MAX_LENGTH) connections.
+    pub connections: Vec<TcpConnection>,
+}
+
+impl ConnectionList {
+    /// With IPv4, a list of this length fits into one datagram.
+    pub const MAX_LENGTH: usize = 64;
+    /// A node sends no more lists than this in each [`INTERVAL`](Self::INTERVAL). That is enough
+    /// for 50,000 connections.
+    pub const MAX_LISTS: usize = 800;
+    /// How often a node lists all its connections. It misses a connection that is younger.
+    pub const INTERVAL: Duration = Duration::from_secs(4);
+}
+
+/// The two ends of a TCP connection, each with its address and port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TcpConnection {
+    /// The end at the VIP.
+    pub server: (IpAddr, u16),
+    /// The other end.
+    pub client: (IpAddr, u16),
 }
 
 /// The state of a node. It is sent to all members at every interval, and at once after a change.

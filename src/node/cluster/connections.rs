@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::cluster::gossip_keys::{read_slots, write_slots};
-use chinthe_core::Time;
+use chinthe_core::{Time, VipId};
 use chinthe_proxy::Counters;
 
 const KEY: &str = "work/";
@@ -18,7 +18,7 @@ const ENTRIES_PER_SLOT: usize = 190;
 const INTERVAL: Duration = Duration::from_millis(900);
 
 /// A node's connections by the id of a service or backend: those that are open, and all since its
-/// start.
+/// start. The id of a VIP stands for the connections at its `local_ports`.
 pub(crate) type Connections = BTreeMap<u64, (u64, u64)>;
 
 /// The values that this node publishes.
@@ -30,7 +30,12 @@ pub(crate) struct OwnConnections {
 
 impl OwnConnections {
     /// All slots. Those that are not needed are empty; backends that don't fit are left out.
-    pub(crate) fn values(&mut self, counters: &Counters, now: Time) -> Vec<(String, String)> {
+    pub(crate) fn values(
+        &mut self,
+        counters: &Counters,
+        local_connections: &BTreeMap<VipId, u64>,
+        now: Time,
+    ) -> Vec<(String, String)> {
         if now >= self.due_at {
             self.due_at = now + INTERVAL;
             let services = counters
@@ -41,7 +46,9 @@ impl OwnConnections {
                 .backends
                 .iter()
                 .map(|(id, counted)| (id.0, counted.active, 0));
-            let entries = services
+            let local = local_connections.iter().map(|(id, open)| (id.0, *open, 0));
+            let entries = local
+                .chain(services)
                 .chain(backends)
                 .filter(|(_, open, total)| open + total > 0)
                 .collect::<Vec<_>>();
@@ -57,6 +64,16 @@ pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
     entries
         .map(|(id, open, total)| (id, (open, total)))
         .collect()
+}
+
+/// The connections of several nodes together.
+pub(crate) fn sum<'a>(nodes: impl Iterator<Item = &'a Connections>) -> Connections {
+    let mut sums = Connections::new();
+    for (id, (open, total)) in nodes.flatten() {
+        let sum = sums.entry(*id).or_default();
+        *sum = (sum.0.saturating_add(*open), sum.1.saturating_add(*total));
+    }
+    sums
 }
 
 #[cfg(test)]
@@ -76,14 +93,23 @@ mod tests {
                 .or_default()
                 .active = 1000 + id;
         }
-        let values: BTreeMap<_, _> = own.values(&counters, Time::ZERO).into_iter().collect();
+        let values: BTreeMap<_, _> = own
+            .values(&counters, &BTreeMap::new(), Time::ZERO)
+            .into_iter()
+            .collect();
         assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH));
         assert_eq!(
             (parse(&values).len(), parse(&values)[&u64::MAX]),
             (300, (1000, 0))
         );
-        let mut count =
-            |now| parse(&own.values(&Counters::default(), now).into_iter().collect()).len();
+        let mut count = |now| {
+            parse(
+                &own.values(&Counters::default(), &BTreeMap::new(), now)
+                    .into_iter()
+                    .collect(),
+            )
+            .len()
+        };
         assert_eq!(
             [Time::ZERO, Time::ZERO + INTERVAL].map(&mut count),
             [300, 0]

@@ -250,21 +250,20 @@ impl ClusterState {
         }
     }
 
-    /// The sum of the connections of the other members that are present.
-    pub(crate) fn connections(&self, core: &Core, now: Time) -> Connections {
-        let mut sums = Connections::new();
-        for (_, member) in core.members().alive_or_suspect(now) {
-            let published = self
-                .directory
-                .members
-                .get(member.name())
-                .map(|entry| connections::parse(&entry.values));
-            for (id, (open, total)) in published.unwrap_or_default() {
-                let sum = sums.entry(id).or_default();
-                *sum = (sum.0.saturating_add(open), sum.1.saturating_add(total));
-            }
-        }
-        sums
+    /// The connections of the other members that are present, by their names.
+    pub(crate) fn connections<'a>(
+        &self,
+        core: &'a Core,
+        now: Time,
+    ) -> BTreeMap<&'a str, Connections> {
+        let published = core
+            .members()
+            .alive_or_suspect(now)
+            .filter_map(|(_, member)| {
+                let entry = self.directory.members.get(member.name())?;
+                Some((member.name(), connections::parse(&entry.values)))
+            });
+        published.collect()
     }
 
     /// The problems that the present members see, each with the member's name.

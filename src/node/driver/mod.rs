@@ -653,6 +653,7 @@ impl Driver {
                 });
                 self.health.checks.check_paths(checks.collect());
             }
+            Output::ResetClients(list) => self.guard.order(&Order::ResetClients(list)),
             Output::TryNeighbour { vip, address } => {
                 self.guard.order(&Order::TryNeighbour(vip, address));
             }

@@ -166,6 +166,7 @@ impl Reporter {
             node: node.clone(),
             cluster: cluster.clone(),
             incidents: self.incidents.clone(),
+            local_connections: guard.local_connections.clone(),
             metrics: Arc::clone(&self.metrics),
             vips: core
                 .vips()

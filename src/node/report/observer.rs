@@ -119,7 +119,7 @@ impl Observer {
                     logged = log_changes(&own, &snapshot.node.identity.name, logged);
                 }
                 let values: Vec<_> = gossip_keys::problem_values(&own)
-                    .chain(connections.values(&counters, snapshot.now))
+                    .chain(connections.values(&counters, &snapshot.local_connections, snapshot.now))
                     .collect();
                 if values != published {
                     published.clone_from(&values);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use crate::cluster::connections::Connections;
+use crate::cluster::connections::{self, Connections};
 use crate::cluster::state::ClusterState;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
@@ -35,6 +35,8 @@ pub(crate) struct Snapshot {
     /// The counters for this configuration: a reload replaces them.
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) vips: BTreeMap<VipId, VipFacts>,
+    /// This node's open connections at the `local_ports` of each VIP that has some.
+    pub(crate) local_connections: BTreeMap<VipId, u64>,
     /// The problems that the guard, the services and `notify` have returned.
     pub(crate) problems: Vec<Problem>,
     pub(crate) forwarding: Option<status::Forwarding>,
@@ -73,7 +75,12 @@ impl Snapshot {
         } else {
             cluster.nodes.len().max(cluster.seeds.len())
         };
-        let vips: Vec<_> = config.vips.iter().filter_map(|vip| self.vip(vip)).collect();
+        let published = self.cluster.connections(&self.core, self.now);
+        let vips: Vec<_> = config
+            .vips
+            .iter()
+            .filter_map(|vip| self.vip(vip, &published))
+            .collect();
         let nodes_up = self.nodes_up();
         let stopped_nodes = self.stopped_nodes(&nodes_up);
         let drained_nodes = nodes_up
@@ -94,7 +101,7 @@ impl Snapshot {
             .into(),
             majority: self.majority(),
             members: self.members(),
-            services: self.services(counters, &vips, own),
+            services: self.services(counters, &vips, own, &connections::sum(published.values())),
             vips,
             checks: config
                 .checks
@@ -346,7 +353,12 @@ impl Snapshot {
         })
     }
 
-    fn vip(&self, vip: &config::Vip) -> Option<status::Vip> {
+    /// `published` has the connections of the other nodes, by their names.
+    fn vip(
+        &self,
+        vip: &config::Vip,
+        published: &BTreeMap<&str, Connections>,
+    ) -> Option<status::Vip> {
         let core = &self.core;
         let election = core.vip(vip.id)?;
         let facts = self.vips.get(&vip.id)?;
@@ -387,6 +399,13 @@ impl Snapshot {
         });
         let serving = election.serving_nodes();
         let percent = (100.0 / serving.len() as f64).round() as u8;
+        let mut local_connections: BTreeMap<_, _> = published
+            .iter()
+            .filter_map(|(node, counts)| Some(((*node).to_owned(), counts.get(&vip.id.0)?.0)))
+            .collect();
+        if let Some(own) = self.local_connections.get(&vip.id) {
+            local_connections.insert(identity.name.clone(), *own);
+        }
         let own_path_checks = paths::results(core, vip.id)
             .into_iter()
             .filter_map(|(service, works)| Some((core.service(service)?.name().to_owned(), works)));
@@ -424,6 +443,7 @@ impl Snapshot {
                 .collect(),
             address_present: facts.is_present,
             local_ports: vip.local_ports.iter().copied().collect(),
+            local_connections,
             tracks: self.tracks(vip),
         })
     }
@@ -474,9 +494,9 @@ impl Snapshot {
         counters: &Counters,
         vips: &[status::Vip],
         own: &[Problem],
+        others: &Connections,
     ) -> Vec<status::Service> {
         let config = &self.node.config;
-        let others = self.cluster.connections(&self.core, self.now);
         let mut problems = self.cluster.problems(&self.core, self.now);
         problems.extend(
             own.iter()
@@ -486,7 +506,7 @@ impl Snapshot {
         let enabled = config.services.iter().filter_map(|service| {
             Some(status::Service {
                 outage: outages::of_service(service, config, vips, &problems),
-                ..self.service(service, counters, &others, &own)?
+                ..self.service(service, counters, others, &own)?
             })
         });
         let disabled = self

@@ -12,7 +12,7 @@ use crate::launcher::scope::{Named, Scope};
 use chinthe_config::{Route, SharedPort, SpreadPorts, TUNNEL};
 use chinthe_core::guard::{GuardVip, Reset, Shares, VipOrder};
 use chinthe_core::timing::{SLOWEST, Timing};
-use chinthe_core::{Mac, VipId};
+use chinthe_core::{ConnectionList, Mac, VipId};
 use chinthe_wire::seal::Sealer;
 
 /// The configuration of a guard. It gets it with its first order.
@@ -100,6 +100,9 @@ pub enum Order {
         /// The id of the daemon's user, by which the guard recognizes the proxy's sockets.
         daemon_user: u32,
     },
+    /// Send a SYN-ACK to each of these clients, so that those without a connection get a reset. The
+    /// guard sends them only from a VIP that it holds, and at a limited rate.
+    ResetClients(ConnectionList),
     /// Answer `Waiting`, as a heartbeat.
     RequestHeartbeat,
     /// Answer `DroppingChains`.

@@ -13,6 +13,7 @@ use crate::netlink::{
     Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events,
     request,
 };
+use chinthe_core::TcpConnection;
 use chinthe_core::guard::{GuardVip, Reset};
 use chinthe_wire::path_check;
 
@@ -180,6 +181,18 @@ impl Sockets {
                 && vip.contains(&socket.local.ip())
                 && !is_daemon
                 && !is_local_client
+        })
+    }
+
+    /// The open connections of all programs at these addresses of a VIP, also those of the proxy.
+    pub(super) fn connections(&self, vip: &[IpAddr]) -> impl Iterator<Item = TcpConnection> {
+        let open = self
+            .all
+            .iter()
+            .filter(|socket| socket.is_connected() && vip.contains(&socket.local.ip()));
+        open.map(|socket| TcpConnection {
+            server: (socket.local.ip(), socket.local.port()),
+            client: (socket.remote.ip(), socket.remote.port()),
         })
     }
 

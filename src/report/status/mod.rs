@@ -277,6 +277,10 @@ pub struct Vip {
     /// The TCP ports of local programs whose connections continue through a move.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
+    /// The open connections at `local_ports`, by the name of each node that has some. The nodes
+    /// count them every four seconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_connections: BTreeMap<String, u64>,
     /// What the VIP tracks, with the effect on this node's priority.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tracks: Vec<Track>,
@@ -290,6 +294,19 @@ impl Vip {
             .iter()
             .map(|(node, percent)| format!("{node} {percent} %"));
         Some(shares.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+    }
+
+    /// The open connections at `local_ports`, such as `ha1 12, ha2 9`, or `none`. `None` for a VIP
+    /// without such ports.
+    pub fn local_connections_text(&self) -> Option<String> {
+        let counts = self.local_connections.iter();
+        let counts = counts.map(|(node, open)| format!("{node} {open}"));
+        let text = if self.local_connections.is_empty() {
+            "none".into()
+        } else {
+            list("", counts, ", ")
+        };
+        (!self.local_ports.is_empty()).then_some(text)
     }
 
     /// The part of the new connections that a node gets, 0 to 1.

@@ -199,10 +199,15 @@ fn vips(status: &Status) -> Table {
 }
 
 fn shares(status: &Status) -> Table {
-    let mut table = Table::new(["VIP", "SHARES"]);
+    let mut table = Table::new(["VIP", "SHARES", "CONNECTIONS AT LOCAL PORTS"]);
     for vip in &status.vips {
         if let Some(shares) = vip.shares_text() {
-            table.row([vip.name.clone(), shares]);
+            let connections = vip.local_connections_text();
+            table.row([
+                vip.name.clone(),
+                shares,
+                connections.unwrap_or_else(|| "-".into()),
+            ]);
         }
     }
     table

@@ -214,6 +214,12 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
     families.add("chinthe_vip_share", &[name], vip.share_of(node),
         "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.");
     families.add(
+        "chinthe_vip_local_connections",
+        &[name],
+        vip.local_connections.get(node).copied().unwrap_or(0),
+        "This node's open connections at the VIP's `local_ports`, counted every four seconds.",
+    );
+    families.add(
         "chinthe_vip_eligible",
         &[name],
         vip.state != VipState::Initialize,

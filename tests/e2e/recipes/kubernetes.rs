@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use chinthe_core::ConnectionList;
 use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -139,10 +140,15 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
         })?;
     }
     let watches = Watches::start(&lab, &curl)?;
+    // The other nodes know only the connections that the holder has listed.
+    holds_within(ConnectionList::INTERVAL * 2, || false);
     work_through(&[&client], "the holder loses its power", || {
         Ok(ha1.power_off()?)
     })?;
-    watches.finish("the holder loses its power")?;
+    assert_eq!(
+        watches.finish("the holder loses its power")?,
+        [Fate::Ends; 4]
+    );
     client.assert_nothing_lost(|| {
         let list: Value = serde_json::from_str(
             &lab.machine("client")?

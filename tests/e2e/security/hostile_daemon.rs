@@ -2,15 +2,18 @@
 //! to the launcher.
 
 use std::error::Error;
+use std::io::Read;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use chinthe_config::{Route, SharedPort, SpreadPorts, Transport};
-use chinthe_core::guard::{GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder};
+use chinthe_core::guard::{
+    GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder, VipReport,
+};
 use chinthe_core::timing::{SLOWEST, Timing};
-use chinthe_core::{Incarnation, Mac, MemberId, Time, VipId};
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_core::{ConnectionList, Incarnation, Mac, MemberId, TcpConnection, Time, VipId};
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 use chinthe_privileged::forwarding::{
     self, Change, Connection, DesiredState, ForwarderReport, Frontend, Message,
 };
@@ -21,8 +24,9 @@ use chinthe_privileged::launcher::{Reply, Request, Role};
 use chinthe_wire::seal::{self, Keyring};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::de::DeserializeOwned;
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::security::forged_packets::{ACK, SYN};
 use crate::security::privileges::fields;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
@@ -31,6 +35,7 @@ use crate::support::scene::{self, PATIENCE, VIP, has_address, is_ready};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks),
     test_fn!(the_guard_refuses_vips_routes_and_ports_that_the_file_lacks),
+    test_fn!(the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate),
     test_fn!(the_forwarder_refuses_ports_and_backends_that_the_file_lacks),
 ];
 
@@ -255,13 +260,9 @@ fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: San
     Ok(())
 }
 
-fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox) -> Outcome {
-    if !has_tools() {
-        return Ok(());
-    }
-    let mut attacker = Attacker::take_over(sandbox)?;
+/// A guard's configuration that the file allows, for the node with the address `own`.
+fn named_guard_config(own: IpAddr) -> GuardConfig {
     let id = VipId(1);
-    let own = attacker.node().machine().address().into();
     let sealer = Keyring::new(&[7; 32], "c").sealer(
         seal::Channel::Guard,
         MemberId(1),
@@ -278,8 +279,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         local_ports: [].into(),
         inherited: Inherited::default(),
     };
-    let named = GuardConfig {
-        vips: vec![vip.clone()],
+    GuardConfig {
+        vips: vec![vip],
         routes: Vec::new(),
         former_routes: Vec::new(),
         former_addresses: Vec::new(),
@@ -291,8 +292,105 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
             interval: Duration::from_millis(100),
             hang_timeout: Duration::from_secs(2),
         },
-        sealer: sealer.clone(),
+        sealer,
+    }
+}
+
+fn the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !has_tools() {
+        return Ok(());
+    }
+    let mut attacker = Attacker::take_over(sandbox)?;
+    let own = attacker.node().machine().address().into();
+    let config = named_guard_config(own);
+    let vip = config.vips[0].id;
+    let mut guard = attacker.replace(Role::Guard, "guard")?;
+    guard.send(&Order::Start(config), None)?;
+
+    let victim = attacker.lab.machine("client")?;
+    let open = || Socket::new(Domain::IPV4, Type::RAW.nonblocking(), Some(Protocol::TCP));
+    let capture = victim.namespace().within(open)?;
+    capture.set_recv_buffer_size(1 << 20)?;
+    let order = |server: IpAddr, port, count| {
+        let connection = TcpConnection {
+            server: (server, port),
+            client: (victim.address().into(), SSH),
+        };
+        let connections = vec![connection; count];
+        Order::ResetClients(ConnectionList { vip, connections })
     };
+    let hold = VipOrder::Hold {
+        until: Time::from_nanos(u64::MAX),
+        term: 1,
+        opens_fence: true,
+    };
+    // The kernel would send from a draining VIP, and from the node's own address.
+    let is_released = |report| matches!(report, Report::Vip(_, VipReport::Released)).then_some(());
+    guard.send(&Order::Vip(vip, VipOrder::Release { drain: true }), None)?;
+    attacker.expect(&mut guard, is_released)?;
+    guard.send(&order(VIP.into(), 1, 1), None)?;
+    guard.send(&Order::Vip(vip, hold), None)?;
+    attacker.expect(&mut guard, |report| {
+        matches!(report, Report::Vip(_, VipReport::Held { .. })).then_some(())
+    })?;
+    guard.send(&order(own, 2, 1), None)?;
+    guard.send(&order(FOREIGN, 3, 1), None)?;
+
+    guard.send(&order(VIP.into(), 4, 1), None)?;
+    let mut packet = [0; 100];
+    let mut length = 0;
+    attacker.lab.wait_for("a segment", PATIENCE, || {
+        (&capture)
+            .read(&mut packet)
+            .map(|read| length = read)
+            .is_ok()
+    })?;
+    let (source, segment) = (&packet[12..16], &packet[20..length]);
+    assert_eq!(source, VIP.octets());
+    assert_eq!(segment[..2], [0, 4], "the source port");
+    assert_eq!((segment.len(), segment[13]), (20, SYN | ACK));
+
+    let counter = "table ip test { chain out { type filter hook output priority 0; tcp sport 5 counter drop; }; }";
+    let nft = |command| {
+        attacker
+            .node()
+            .machine()
+            .command("nft")
+            .arg(command)
+            .succeed()
+    };
+    nft(counter)?;
+    guard.send(&Order::Vip(vip, hold), None)?;
+    guard.send(&order(VIP.into(), 5, 8000), None)?;
+    let count = || {
+        let listing = nft("list table ip test").ok()?;
+        listing
+            .split("packets ")
+            .nth(1)?
+            .split(' ')
+            .next()?
+            .parse::<u32>()
+            .ok()
+    };
+    attacker
+        .lab
+        .wait_for("the segments", PATIENCE, || count() >= Some(1499))?;
+    assert!(!holds_within(Duration::from_secs(1), || count() > Some(1500)));
+    Ok(())
+}
+
+fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox) -> Outcome {
+    if !has_tools() {
+        return Ok(());
+    }
+    let mut attacker = Attacker::take_over(sandbox)?;
+    let own = attacker.node().machine().address().into();
+    let named = named_guard_config(own);
+    let vip = named.vips[0].clone();
+    let id = vip.id;
+    let sealer = named.sealer.clone();
     let with_vip = |vip| GuardConfig {
         vips: vec![vip],
         ..named.clone()

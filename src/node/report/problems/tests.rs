@@ -83,6 +83,7 @@ impl Pair {
             foreign_address: None,
         };
         let own = Snapshot {
+            local_connections: BTreeMap::new(),
             metrics: Arc::new(Metrics::new(&config, "")),
             core,
             node: Node {

@@ -18,6 +18,7 @@ mod spreading;
 mod start;
 mod tables;
 mod tunnel;
+mod waiting_clients;
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,6 +49,7 @@ use self::routing::Routing;
 use self::spreading::Spreading;
 use self::tables::Tables;
 use self::tunnel::Tunnel;
+use self::waiting_clients::WaitingClients;
 
 pub(super) use self::start::main;
 
@@ -69,6 +71,7 @@ struct GuardProcess {
     routing: Routing,
     direct_requests: DirectRequests,
     connections: Connections,
+    waiting_clients: WaitingClients,
     peers: Peers,
     has_ended: bool,
 }
@@ -94,6 +97,8 @@ impl GuardProcess {
                 .watch(&self.interfaces, &mut self.routing, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.connections.start_if_ordered(self.guard.vips());
+            self.waiting_clients
+                .maintain(self.guard.vips(), &self.reporter);
             self.foreign
                 .remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket)
                 .await;
@@ -124,6 +129,7 @@ impl GuardProcess {
                 self.routing.deadline(),
                 self.spreading.deadline(),
                 self.tunnel.retry_at,
+                self.waiting_clients.deadline(),
             ];
             let deadline = due
                 .into_iter()
@@ -148,6 +154,7 @@ impl GuardProcess {
                 () = self.firewall.rules_change() => rules_changed = true,
                 () = self.routing.await_result() => {}
                 () = self.connections.await_result(&self.reporter) => {}
+                () = self.waiting_clients.await_listing(&self.reporter) => {}
                 () = tokio::time::sleep(sleep) => {}
             }
         }
@@ -203,6 +210,7 @@ impl GuardProcess {
                 } => {
                     self.connections.order(vip, reset, daemon_user);
                 }
+                Order::ResetClients(list) => self.waiting_clients.reset(&list, self.guard.vips()),
                 Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
                 // A kernel without a firewall has none.
                 Order::ListDroppingChains => {

@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
-    Peers, ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel,
+    Peers, ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel, WaitingClients,
 };
 use crate::guard::address::Kernel;
 use crate::guard::clock::now;
@@ -84,6 +84,7 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         routing: Routing::new(config.instance, reporter.clone()),
         direct_requests: DirectRequests::default(),
         connections: Connections::default(),
+        waiting_clients: WaitingClients::default(),
         peers: Peers::open(config.address, config.sealer)?,
         guard: Guard::new(config.vips, config.timing, now()),
         reporter,

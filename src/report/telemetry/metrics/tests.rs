@@ -250,6 +250,7 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_node_info", "gauge"),
         ("chinthe_cluster_members", "gauge"),
         ("chinthe_vip_damped_members", "gauge"),
+        ("chinthe_vip_local_connections", "gauge"),
         ("chinthe_vip_share", "gauge"),
         ("chinthe_vip_draining", "gauge"),
         ("chinthe_vip_draining_connections", "gauge"),

@@ -1,0 +1,146 @@
+//! The guard's part in the resets for the clients of a dead node: it lists this node's connections,
+//! and sends a SYN-ACK to the clients of another node. `core/control/waiting_clients.rs` describes
+//! the mechanism.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::task::JoinHandle;
+
+use super::reporter::Reporter;
+use crate::guard::clock::now;
+use crate::guard::sockets::Sockets;
+use chinthe_core::guard::{GuardVip, GuardedVip, Report};
+use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
+use chinthe_wire::tcp;
+
+/// The lists are reported in bursts of this size, with this pause. The other nodes receive them on
+/// the same socket as the advertisements, and a larger burst could fill its buffer.
+const BURST: usize = 16;
+const BURST_PAUSE: Duration = Duration::from_millis(40);
+
+/// The guard sends at most this many segments in each period, whatever the daemon orders. A daemon
+/// that works orders two thirds of that.
+const MAX_SEGMENTS: usize = 1500;
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// The result of one read of the sockets.
+#[derive(Default)]
+struct Listing {
+    lists: Vec<ConnectionList>,
+    /// See [`Report::LocalConnections`].
+    local_connections: BTreeMap<VipId, u64>,
+}
+
+#[derive(Default)]
+pub(super) struct WaitingClients {
+    /// The thread that reads the sockets, because many connections take long.
+    running: Option<JoinHandle<Listing>>,
+    list_at: Time,
+    unreported: Vec<ConnectionList>,
+    report_at: Time,
+    /// The number of segments in the period that ends at `period_ends_at`.
+    segments: usize,
+    period_ends_at: Time,
+}
+
+impl WaitingClients {
+    /// When [`maintain`](Self::maintain) is due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        if self.unreported.is_empty() {
+            self.running.is_none().then_some(self.list_at)
+        } else {
+            Some(self.report_at)
+        }
+    }
+
+    /// Reports the next lists, or starts to list the connections again, if that is due.
+    pub(super) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
+        if self.deadline().is_none_or(|at| now() < at) {
+            return;
+        }
+        if self.unreported.is_empty() {
+            self.list_at = now() + ConnectionList::INTERVAL;
+            let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_draining);
+            let present: Vec<_> = present.map(|vip| vip.config.clone()).collect();
+            self.running = Some(tokio::task::spawn_blocking(move || {
+                list_connections(&present)
+            }));
+        } else {
+            self.report_at = now() + BURST_PAUSE;
+            let rest = self.unreported.len().saturating_sub(BURST);
+            for list in self.unreported.drain(rest..) {
+                reporter.add(&Report::Connections(list));
+            }
+        }
+    }
+
+    /// Waits for the thread, and reports its counts. Waits forever if it doesn't run.
+    pub(super) async fn await_listing(&mut self, reporter: &Reporter) {
+        let listing = super::task_result(&mut self.running).await;
+        self.unreported = listing.lists;
+        reporter.add(&Report::LocalConnections(listing.local_connections));
+    }
+
+    /// Sends a SYN-ACK to each client whose server is an address of a VIP that this node holds.
+    pub(super) fn reset(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
+        let is_held = |vip: &&GuardedVip| vip.config.id == list.vip && vip.has_hold();
+        let Some(vip) = vips.iter().find(is_held) else {
+            return;
+        };
+        if now() >= self.period_ends_at {
+            self.period_ends_at = now() + PERIOD;
+            self.segments = 0;
+        }
+        for connection in list.connections.iter().take(MAX_SEGMENTS - self.segments) {
+            if vip.config.addresses.contains(&connection.server.0) {
+                self.segments += 1;
+                // A segment that can't be sent is like a lost one, and the daemon repeats its order.
+                let _ = send_syn_ack(*connection);
+            }
+        }
+    }
+}
+
+/// Sends the segment through the host's routes and firewall. The socket isn't kept, because a raw
+/// socket would get a copy of each TCP segment that arrives.
+fn send_syn_ack(connection: TcpConnection) -> io::Result<usize> {
+    let server = SocketAddr::new(connection.server.0, 0);
+    let client = SocketAddr::new(connection.client.0, 0);
+    let domain = Domain::for_address(server);
+    let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(Protocol::TCP))?;
+    socket.bind(&server.into())?;
+    socket.send_to(&tcp::syn_ack(connection), &client.into())
+}
+
+/// Lists and counts the connections at these VIPs. There are none if the kernel can't list its
+/// sockets. The guard reports that error when it first has to reset a connection.
+fn list_connections(vips: &[GuardVip]) -> Listing {
+    let mut listing = Listing::default();
+    let addresses = vips.iter().flat_map(|vip| &vip.addresses).copied();
+    let read = (!vips.is_empty()).then(|| Sockets::read(&addresses.collect()));
+    let Some(Ok(sockets)) = read else {
+        return listing;
+    };
+    for vip in vips {
+        let mut connections: Vec<_> = sockets.connections(&vip.addresses).collect();
+        for connection in &connections {
+            if vip.local_ports.contains(&connection.server.1) {
+                *listing.local_connections.entry(vip.id).or_default() += 1;
+            }
+        }
+        // A client on this node dies with it. Its source address is the VIP.
+        connections.retain(|connection| connection.client.0 != connection.server.0);
+        let room = ConnectionList::MAX_LISTS - listing.lists.len();
+        for chunk in connections.chunks(ConnectionList::MAX_LENGTH).take(room) {
+            listing.lists.push(ConnectionList {
+                vip: vip.id,
+                connections: chunk.to_vec(),
+            });
+        }
+    }
+    listing
+}
