@@ -27,6 +27,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies),
     test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end).rewrites_packets(),
     test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder).rewrites_packets(),
+    test_fn!(with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip).rewrites_packets(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
         .rewrites_packets(),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
@@ -117,6 +118,19 @@ impl Cluster {
         Ok(self
             .lab
             .wait_for("the end of the draining", PATIENCE, is_alone)?)
+    }
+
+    /// Waits until all nodes give new connections to exactly these nodes.
+    fn await_shares(&self, names: &[&str]) -> Outcome {
+        let agrees = |node: &Node| {
+            let status = node.status().unwrap_or_default();
+            let shares = status["vips"][0]["shares"].as_object();
+            shares.is_some_and(|shares| shares.keys().eq(names))
+        };
+        let all_agree = || self.lab.nodes().iter().all(agrees);
+        Ok(self
+            .lab
+            .wait_for(&format!("shares for {names:?}"), PATIENCE, all_agree)?)
     }
 
     /// Waits until the status of a node shows this number of draining connections.
@@ -392,17 +406,43 @@ fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: S
 }
 
 fn with_active_all_those_at_other_ports_stay_only_on_the_holder(sandbox: Sandbox) -> Outcome {
-    let service = "[[service]]\nname = 'web'\nlisten = ['0.0.0.0:80']\nbackend = [{ name = 'web1', address = '192.168.56.11:80' }]";
-    let cluster = Cluster::prepare(
-        sandbox,
-        2,
-        &format!("active = 'all'\n{FIRST_PORT}{service}"),
-    )?;
+    let options = format!("active = 'all'\n{FIRST_PORT}drain_timeout = '1s'");
+    let cluster = Cluster::prepare(sandbox, 2, &options)?;
     cluster.await_holder("ha1")?;
+    // Only the holder has a share while the other node is drained.
+    tell(&cluster.lab, &["drain", "--node", "ha2"])?;
+    cluster.await_shares(&["ha1"])?;
     let open = cluster.connect("client", 1)?;
+    tell(&cluster.lab, &["ready", "--node", "ha2"])?;
+    cluster.await_shares(&["ha1", "ha2"])?;
     cluster.move_to("ha2")?;
     assert_reset_on_both_ends(&open[2..]);
+
+    // The former holder still has a share, so `drain_timeout` doesn't apply.
+    let has_ended = || !matches!(open[0].client.take_error(), Ok(None));
+    assert!(!holds_within(Duration::from_secs(2), has_ended));
     assert_continue(&open[..2]);
+    Ok(())
+}
+
+fn with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip(sandbox: Sandbox) -> Outcome {
+    let check = "track = [{ check = 'role', weight = -1 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
+    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}{check}"))?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    cluster.await_holder("ha1")?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+
+    set_check(ha2, 1)?;
+    cluster.await_shares(&["ha1"])?;
+    let mut open = cluster.connect("client", 1)?;
+    set_check(ha1, 1)?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    set_check(ha2, 0)?;
+    cluster.await_shares(&["ha2"])?;
+    open.extend(cluster.connect("client", 2)?);
+    assert_continue(&open);
+    assert_eq!(holder(ha2).as_deref(), Some("ha1"));
     Ok(())
 }
 

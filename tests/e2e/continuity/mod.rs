@@ -2,21 +2,25 @@
 //! forwarding and `active = "all"`.
 
 mod active_all;
+mod active_programs;
 mod draining;
 mod forward_modes;
 mod hosts;
 mod kernel_forwarding;
 mod local_programs;
 mod real_programs;
+mod waiting_clients;
 
 use crate::support::harness::Test;
 
 pub(crate) const TESTS: &[&[Test]] = &[
     active_all::TESTS,
+    active_programs::TESTS,
     draining::TESTS,
     kernel_forwarding::TESTS,
     forward_modes::TESTS,
     hosts::TESTS,
     local_programs::TESTS,
     real_programs::TESTS,
+    waiting_clients::TESTS,
 ];

@@ -53,11 +53,14 @@ const SEGMENT: usize = HEADER + MARKER.len() + 4;
 const SERVICE: u16 = 80;
 /// A port of another program, which only the firewall protects.
 const PROTECTED: u16 = 161;
+/// The port of a local program that the VIP names in `local_ports`.
+const LOCAL: u16 = 443;
 /// The first and the last source port of path checks.
 const CHECK_PORTS: [u16; 2] = [24_576, 28_671];
 const TUNNEL: u16 = 7782;
 /// Source and destination: gossip, beacons, tunnel, path checks and the listeners of shared ports.
-const PORTS: [(u16, u16); 12] = [
+const PORTS: [(u16, u16); 13] = [
+    (40_000, LOCAL),
     (40_000, SERVICE),
     (40_000, PROTECTED),
     (SERVICE, PROTECTED),
@@ -260,11 +263,13 @@ fn start(
     if !is_installed("nft", "nftables") {
         return Ok(None);
     }
-    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, options)? else {
+    let options = format!("local_ports = [{LOCAL}]\n{options}");
+    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, &options)? else {
         return Ok(None);
     };
     for node in cluster.lab.nodes() {
-        for address in CHECK_PORTS.map(|port| (Ipv6Addr::UNSPECIFIED, port)) {
+        for port in CHECK_PORTS.into_iter().chain([LOCAL]) {
+            let address = (Ipv6Addr::UNSPECIFIED, port);
             let bind = || Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?));
             // They stay open until the test's process ends.
             std::mem::forget(node.machine().namespace().within(bind)?);

@@ -23,3 +23,4 @@ pub(crate) mod servers;
 pub(crate) mod session_process;
 pub(crate) mod sniffer;
 pub(crate) mod stage;
+pub(crate) mod tls;
