@@ -19,11 +19,14 @@ mod costs;
 mod instructions;
 mod kernel;
 mod load;
+mod local_ports;
 mod paths;
 mod picture;
 mod process;
 mod report;
 mod scale;
+#[path = "../../e2e/support/tls.rs"]
+mod tls;
 mod udp;
 
 use std::path::PathBuf;
@@ -146,6 +149,10 @@ struct Options {
     /// root.
     #[arg(long)]
     scale: bool,
+    /// Only measure the TLS requests of haproxy on three nodes, with `active = "all"` and with
+    /// keepalived. It needs root.
+    #[arg(long)]
+    local_ports: bool,
     /// Only measure what `leastconn` and the connection log cost, in about a minute.
     #[arg(long)]
     costs: bool,
@@ -186,12 +193,14 @@ fn main() -> Result<()> {
         return instructions::proxy(&arguments[1..]);
     }
     let options = Options::parse();
-    if options.kernel || options.scale {
+    if options.kernel || options.scale || options.local_ports {
         let (rounds, window) = options.rounds_and_window();
         let measure = if options.kernel {
             kernel::main
-        } else {
+        } else if options.scale {
             scale::main
+        } else {
+            local_ports::main
         };
         return measure(rounds, window);
     }

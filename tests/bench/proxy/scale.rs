@@ -32,7 +32,7 @@ const OTHER_PORT: u16 = 8001;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A control group for the proxy's threads of each node. They are removed when this is dropped.
-struct Quotas(Vec<PathBuf>);
+pub(crate) struct Quotas(Vec<PathBuf>);
 
 impl Quotas {
     /// Works with both versions of control groups. In version 2 the root's `cgroup.subtree_control`
@@ -62,6 +62,11 @@ impl Quotas {
             }
         }
         Ok(quotas)
+    }
+
+    /// Gives all threads of a process the quota of a node.
+    pub(crate) fn limit_process(&self, index: usize, process: u32) -> io::Result<()> {
+        fs::write(self.0[index].join("cgroup.procs"), process.to_string())
     }
 
     /// Only the workers get the quota. The node's control loop has a real-time priority, which such
@@ -96,6 +101,11 @@ impl Drop for Quotas {
 }
 
 pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
+    with_quotas(|sandbox, quotas| measure(sandbox, quotas, rounds, window))
+}
+
+/// Runs a measurement in a sandbox, with a control group for each node.
+pub(crate) fn with_quotas(measure: impl FnOnce(Sandbox, &Quotas) -> Result<()>) -> Result<()> {
     if !is_installed("nft") {
         return missing("nft");
     }
@@ -110,7 +120,7 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
     };
     let inside = |sandbox| {
         u8::from(
-            measure(sandbox, &quotas, rounds, window)
+            measure(sandbox, &quotas)
                 .inspect_err(|error| eprintln!("{error:#}"))
                 .is_err(),
         )
@@ -223,7 +233,7 @@ fn start(lab: &Lab) -> Result<Load> {
     Ok(load)
 }
 
-fn await_shares(lab: &Lab, count: usize) -> Result<()> {
+pub(crate) fn await_shares(lab: &Lab, count: usize) -> Result<()> {
     let has_shares = |node: &Node| {
         let status = node.status().unwrap_or_default();
         status["vips"][0]["shares"]
@@ -236,7 +246,7 @@ fn await_shares(lab: &Lab, count: usize) -> Result<()> {
 }
 
 /// Drains all nodes except the first `count`.
-fn let_serve(lab: &Lab, count: usize) -> Result<()> {
+pub(crate) fn let_serve(lab: &Lab, count: usize) -> Result<()> {
     for (index, node) in lab.nodes().iter().enumerate() {
         let verb = if index < count { "ready" } else { "drain" };
         let output = node
