@@ -375,6 +375,7 @@ impl GuardProcess {
             Some(changes) => self.interfaces.record_changes(changes),
             None => (0..self.interfaces.all.len()).collect(),
         };
+        self.spreading.is_outdated |= !affected.is_empty();
         let changes = changes.unwrap_or_default();
         for change in changes {
             self.firewall.fence.record_change(change, now());

@@ -37,6 +37,8 @@ pub(super) struct Spreading {
     awaits_shares: bool,
     /// The content of the rules.
     installed: Vec<SpreadVip>,
+    /// Shares or interfaces may have changed since the rules were last compared with them.
+    pub(super) is_outdated: bool,
     step: Step,
     step_at: Time,
 }
@@ -72,6 +74,7 @@ impl Spreading {
                 .collect(),
             awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
+            is_outdated: true,
             step: Step::Send,
             step_at: Time::ZERO,
         }
@@ -79,6 +82,7 @@ impl Spreading {
 
     pub(super) fn set_shares(&mut self, vip: VipId, shares: Shares) {
         self.awaits_shares = false;
+        self.is_outdated = true;
         if let Some(check) = self.checks.get_mut(&vip) {
             if shares.peer != check.shares.peer {
                 *check = Check::default();
@@ -101,9 +105,12 @@ impl Spreading {
         tables: &mut Tables,
         reporter: &Reporter,
     ) {
-        if self.awaits_shares {
+        // The guard calls this at each wake-up, and comparing the rules of hundreds of VIPs is costly.
+        let is_idle = !self.is_outdated && self.deadline().is_some_and(|at| now() < at);
+        if self.awaits_shares || is_idle {
             return;
         }
+        self.is_outdated = false;
         // The check doesn't pass the firewall. Without replies, an old holder resets the
         // connections that would hang.
         let vips = interfaces
