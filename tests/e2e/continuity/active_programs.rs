@@ -161,7 +161,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
             "after {after}: {shares:?}"
         );
         open.extend(new);
-        let result = open.iter_mut().try_for_each(Tunnel::echo);
+        let result = echo(&mut open);
         Ok(result.map_err(|error| format!("after {after}: {error}"))?)
     };
     cluster.node(3).start()?;
@@ -226,7 +226,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
         let result = tunnel.stream.read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(result, Err(ErrorKind::ConnectionReset));
     }
-    others.iter_mut().try_for_each(Tunnel::echo)?;
+    echo(&mut others)?;
     println!("power-off: {} end, {} continue", lost.len(), others.len());
     Ok(())
 }
@@ -335,9 +335,13 @@ fn count_by_node(tunnels: &[Tunnel]) -> BTreeMap<String, usize> {
     counts
 }
 
-impl Tunnel {
-    fn echo(&mut self) -> io::Result<()> {
-        self.stream.write_all(b"?")?;
-        self.stream.read_exact(&mut [0])
+/// Sends a byte through each tunnel, and waits until all have returned.
+fn echo(tunnels: &mut [Tunnel]) -> io::Result<()> {
+    for tunnel in &mut *tunnels {
+        tunnel.stream.write_all(b"?")?;
     }
+    for tunnel in tunnels {
+        tunnel.stream.read_exact(&mut [0])?;
+    }
+    Ok(())
 }
