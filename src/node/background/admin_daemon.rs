@@ -1,4 +1,5 @@
-//! The daemon as the admin server sees it: the latest snapshot to read, and the driver for changes.
+//! The admin server's interface to the daemon. Queries read the latest snapshot, and changes go to
+//! the driver.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use chinthe_report::status::{Connection, ConnectionList, Service, Status, Summar
 use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
 use chinthe_wire::service_id;
 
-/// How long a list of connections waits for a worker that sends nothing.
+/// How long a request for the list of connections waits for a silent proxy worker, old daemon or
+/// control loop.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A younger snapshot serves further requests, so that a flood of them can't keep the control loop
-/// busy.
+/// A status request reuses a snapshot that is younger than this, so that a flood of requests can't
+/// keep the control loop busy.
 const FRESH: Duration = Duration::from_millis(5);
 
 pub(crate) struct AdminDaemon {
@@ -62,7 +64,8 @@ impl Daemon for AdminDaemon {
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
-        // Metrics and status must be of the same configuration.
+        // Read the snapshot only once, so that the metrics and the status belong to the same
+        // configuration even during a reload.
         let Some(snapshot) = self.observer.snapshot() else {
             return String::new();
         };
@@ -97,7 +100,7 @@ impl Daemon for AdminDaemon {
         let mut services = self.observer.status(&snapshot).services;
         services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
         tokio::spawn(async move {
-            // A control loop that hangs doesn't answer.
+            // The control loop may hang. The list then lacks the connections of old daemons.
             let old = tokio::time::timeout(WORKER_TIMEOUT, old).await;
             let old = old.into_iter().flatten().flatten();
             tokio::task::spawn_blocking(move || {
@@ -191,7 +194,8 @@ impl Daemon for AdminDaemon {
     }
 }
 
-/// The first connections, with the names of their services and backends.
+/// Lists at most `ConnectionList::MAX` of the `open` connections, oldest first, with the names of
+/// their services and backends.
 fn connection_list(
     mut open: impl Iterator<Item = OpenConnection>,
     core: &Core,

@@ -33,11 +33,11 @@ use chinthe_report::status::copy_command;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::random;
 
-/// How long the other nodes may need for a step.
+/// How long the other nodes may take to answer the check step or the apply step of a reload.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Files that this node can apply.
+/// Configuration files that have passed this node's checks, and wait for the apply step.
 struct Checked {
     files: Files,
     config: Config,
@@ -45,10 +45,12 @@ struct Checked {
     read_at: Instant,
 }
 
-/// Both sides of a reload of the cluster.
+/// Both roles in `chinthe reload --cluster`: the node that sends the requests, and a node that
+/// answers them.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a Reloads,
-    /// When the files of the latest reload were read. Older ones must not replace them.
+    /// When the files of the latest reload were read. Files that were read earlier are stale, and
+    /// are read again before they are applied.
     latest_read: Cell<Instant>,
 }
 
@@ -60,7 +62,8 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    /// This node alone reloads now.
+    /// Marks the files that were checked for a cluster reload as stale, because a local reload is
+    /// about to apply newer ones.
     pub(crate) fn discard_checked_files(&self) {
         self.latest_read.set(Instant::now());
     }
@@ -77,7 +80,7 @@ impl<'a> ClusterReload<'a> {
             .emit();
         })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
-        // This request stays published, for nodes that receive it late.
+        // The apply request stays in gossip afterwards, for nodes that receive it late.
         let mut applied = self
             .collect(
                 Request {
@@ -108,8 +111,8 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is
-    /// allowed, but can be a mistake.
+    /// The nodes whose checked files have another `admin.listen` or `admin.socket` than `config`.
+    /// That is allowed, but can be a mistake.
     async fn nodes_with_other_admin_listeners(
         &self,
         config: &Config,
@@ -121,7 +124,8 @@ impl<'a> ClusterReload<'a> {
             .collect())
     }
 
-    /// Returns this node's files, and the digests of the other nodes' files.
+    /// Runs the check step on all nodes. Returns this node's checked files, and the digest of each
+    /// other node's files.
     async fn check_all(
         &self,
         id: u64,
@@ -151,7 +155,8 @@ impl<'a> ClusterReload<'a> {
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut dead = Vec::new();
         for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
-            // Configurations that differ already may do so on purpose.
+            // A different file is an error only on a node that runs the same configuration as this
+            // one. Running configurations that differ may do so on purpose.
             if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest)
             {
                 *outcome = Err("its configuration file differs from that of this node".into());
@@ -216,7 +221,7 @@ impl<'a> ClusterReload<'a> {
         Ok(outcomes)
     }
 
-    /// Answers the requests of other nodes until the driver ends.
+    /// Answers the reload requests of other nodes until the driver ends.
     pub(crate) async fn answer_requests(&self, mut requests: watch::Receiver<Requests>) {
         let mut answered = Requests::new();
         let mut stored: BTreeMap<u64, Checked> = BTreeMap::new();
@@ -239,7 +244,8 @@ impl<'a> ClusterReload<'a> {
                         .apply(checked, format!("operator on {name}"))
                         .await
                         .map(|reloaded| reloaded.config),
-                    // This daemon has started after the check, and has read its files then.
+                    // No checked files are stored, so this daemon has started after the check step.
+                    // It has read its files at that start.
                     (Step::Apply, None) => self.view().await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
@@ -312,7 +318,8 @@ fn is_removed_by(new: &Config, member: &Member) -> bool {
             .all(|host| !member.hosts.contains(&host))
 }
 
-/// The digest of each node, or a report with the errors of all nodes.
+/// Returns the configuration digest of each node or, if any node has failed, a report with all
+/// errors.
 fn digests(
     outcomes: BTreeMap<String, Outcome>,
     hint: &str,

@@ -22,23 +22,23 @@ use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
-/// Notifications that do not fit are dropped. The driver handles this many within a few
-/// milliseconds.
+/// The length of the driver's inbox. Notifications that don't fit are dropped. The driver handles
+/// this many within a few milliseconds.
 const CAPACITY: usize = 4096;
-/// Reports of other threads leave this many places free, so that a flood of them can't displace a
-/// signal or a request.
+/// Reports from health checks, proxy and gossip leave this many places in the inbox free, so that a
+/// flood of them can't displace a signal or an operator's request.
 const RESERVED: usize = 256;
-/// So many reports wake the driver even if none is urgent.
+/// The driver is woken when this many reports are queued, even if none of them is urgent.
 const MAX_WAITING: usize = CAPACITY / 4;
 
-/// Something that another thread has for the driver.
+/// A message from another thread to the driver.
 #[derive(Debug)]
 pub(crate) enum Notification {
     /// The result of a health check or of a `[[check]]` command.
     Health(HealthReport),
     Proxy(ProxyReport),
     Gossip(gossip::Report),
-    /// The addresses of a seed that is a name.
+    /// The result of the DNS lookup of a seed's host name.
     Seed {
         name: String,
         addresses: Vec<SocketAddr>,
@@ -47,19 +47,22 @@ pub(crate) enum Notification {
     SetOverride {
         request: OverrideRequest,
         operator: String,
-        /// Dropped if the inbox is full, which tells the client that nothing has changed.
+        /// The channel for the reply. If the inbox is full, the channel is dropped, from which the
+        /// client learns that nothing has changed.
         answer: oneshot::Sender<OverrideResult>,
-        /// The span of the request.
+        /// The tracing span of the admin request.
         span: tracing::Span,
     },
     /// A reload needs the running configuration for its checks.
     BeginReload {
-        /// The driver drops `answer` if it repeats the signal later.
+        /// Whether SIGHUP has caused the reload. While a new daemon is starting, the driver
+        /// postpones such a reload and drops `answer`.
         is_signal: bool,
         answer: oneshot::Sender<Current>,
     },
     StartNewDaemon(Reason),
-    /// The files were read again and checked.
+    /// The configuration files were read again and checked. The driver applies them, or reports the
+    /// error.
     Reload(Result<Box<Checked>, ErrorReport>, Requester),
     /// Keys and their values for gossip: problems, connections, or a step in a reload of the
     /// cluster.
@@ -68,16 +71,18 @@ pub(crate) enum Notification {
     ViewCluster(oneshot::Sender<View>),
     /// An operator moves a VIP from keepalived, or back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
-    /// A list of connections needs those of the old daemons, for one service or for all.
+    /// `chinthe connections` asks for the connections that old daemons still relay after an
+    /// upgrade, for one service or for all.
     ListOldConnections(Option<ServiceId>, oneshot::Sender<Vec<UnixStream>>),
-    /// A request needs a new snapshot. The answer follows its publication.
+    /// An admin request needs a fresh snapshot. The driver replies when it has published one.
     Refresh(oneshot::Sender<()>),
     /// SIGTERM or SIGINT.
     Terminate,
 }
 
 impl Notification {
-    /// What is not urgent doesn't wake the driver. It waits for the next round, 100 ms at most.
+    /// Whether the notification wakes the driver. Other notifications wait for the next round of
+    /// the control loop, 100 ms at most.
     fn is_urgent(&self) -> bool {
         match self {
             Self::Health(HealthReport::Backend(result)) => result.repeated_at.is_none(),
@@ -88,7 +93,7 @@ impl Notification {
     }
 }
 
-/// The sending end. Any thread can have a clone.
+/// The sending end of the driver's inbox. Any thread can have a clone.
 #[derive(Clone)]
 pub(crate) struct InboxSender {
     queue: SyncSender<Notification>,
@@ -97,7 +102,8 @@ pub(crate) struct InboxSender {
     wakeup: Arc<OwnedFd>,
 }
 
-/// The driver's end. Its file descriptor is readable when something has arrived.
+/// The receiving end of the driver's inbox. Its file descriptor becomes readable when the driver
+/// should wake up.
 pub(crate) struct DriverInbox {
     queue: Receiver<Notification>,
     reports: Arc<AtomicUsize>,
@@ -124,7 +130,8 @@ pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
 }
 
 impl InboxSender {
-    /// Never blocks: the notification is dropped if the inbox is full.
+    /// Queues a notification for the driver. Never blocks: the notification is dropped if the inbox
+    /// is full.
     pub(crate) fn send(&self, notification: Notification) {
         let is_report = matches!(
             notification,
@@ -154,7 +161,7 @@ impl InboxSender {
 }
 
 impl DriverInbox {
-    /// Everything that has arrived.
+    /// Removes and returns all queued notifications.
     pub(crate) fn take(&self) -> Vec<Notification> {
         let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
         let notifications = self.queue.try_iter().take(CAPACITY).collect();

@@ -34,15 +34,16 @@ use chinthe_report::admin;
 use chinthe_report::admin::ReloadScope;
 use chinthe_report::status::Summary;
 
-/// The addresses of a name can change.
+/// How often the host names of seeds are resolved again, because their addresses can change.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval while a name has no address: its machine or the name server may start later.
+/// How often the seeds' host names are resolved while a lookup fails. The seed's machine or the
+/// name server may start later than this node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
-/// More reload requests than this do not wait for each other: they are refused.
+/// At most this many reload requests wait in the queue. Further ones are refused.
 const MAX_RELOAD_REQUESTS: usize = 8;
 
-/// The running thread. Dropping it stops the thread.
+/// The handle of the background thread. Dropping it stops the thread.
 pub(super) struct Background {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -63,21 +64,23 @@ pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
 }
 
 impl ReloadRequests {
-    /// Never blocks. The answer is dropped if too many requests are waiting.
+    /// Queues a reload request. Never blocks: if the queue is full, the request is dropped together
+    /// with its reply channel.
     pub(super) fn send(&self, requester: Requester, scope: ReloadScope) {
         let _ = self.0.try_send(ReloadRequest { requester, scope });
     }
 }
 
-/// What the thread needs.
+/// The inputs of the tasks that the background thread runs.
 pub(super) struct Tasks {
-    /// The files with which this daemon has started after a crash.
+    /// After a crash, the digest of the last working configuration files, with which the launcher
+    /// has restarted this daemon.
     pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
     pub(super) store_events: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) observer: Arc<Observer>,
-    /// The status line of systemd follows them.
+    /// Receives each new summary of the status, for the status line of systemd.
     pub(super) summaries: watch::Sender<Summary>,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
     pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
@@ -92,7 +95,8 @@ impl Background {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        // The handlers have to exist before the node runs, or a signal would kill it.
+        // Install the signal handlers before the node runs, because a signal without a handler
+        // would kill the process.
         let signals = {
             let _context = runtime.enter();
             Signals::new()?
@@ -146,13 +150,13 @@ impl Drop for Background {
     }
 }
 
-/// The node works without its admin server.
+/// Runs the admin server. If it fails, the error is logged and the node continues without it.
 async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
     let Err(error) = admin::serve(listeners, sources).await;
     tracing::error!(%error, "the admin server has ended");
 }
 
-/// Requests are handled one after the other, so that the last one reads the latest file.
+/// Handles reload requests one after the other, so that the last request reads the latest file.
 async fn read_configuration(
     mut requests: Receiver<ReloadRequest>,
     restored: Option<FilesDigest>,
@@ -164,7 +168,8 @@ async fn read_configuration(
     }
     while let Some(ReloadRequest { requester, scope }) = requests.recv().await {
         if let ReloadScope::Cluster { without } = scope {
-            // A client that has given up would not get the result.
+            // Skip a cluster reload whose client has disconnected, because no operator would see
+            // the result.
             if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
                 let _ = answer.send(cluster_reload.run(requester.by, &without).await);
             }
@@ -175,7 +180,7 @@ async fn read_configuration(
     }
 }
 
-/// A seed that is a name, with its port.
+/// The host name and the port of a seed.
 pub(super) type SeedName = (String, u16);
 
 pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
@@ -212,8 +217,8 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
     }
 }
 
-/// The launcher passes its signals on. One that is meant for all processes, as from systemd,
-/// arrives twice.
+/// Reloads on SIGHUP, upgrades on SIGUSR2, and stops on the other signals. The launcher forwards
+/// its signals to the daemon, so a signal that systemd sends to all processes arrives twice.
 async fn handle_signals(
     mut signals: Signals,
     reload_requests: &ReloadRequests,

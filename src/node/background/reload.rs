@@ -29,7 +29,8 @@ pub(crate) struct Checked {
     pub(crate) method: Method,
 }
 
-/// How a running node applies a configuration.
+/// How a running node applies a new configuration: in this daemon, with the listeners that were
+/// opened for it, or by starting a new daemon.
 #[derive(Debug)]
 pub(crate) enum Method {
     InPlace(Opened),
@@ -40,11 +41,12 @@ pub(crate) enum Method {
 /// The running node with its listeners and voters, or why its configuration can't change now.
 pub(crate) type Current = Result<(Node, BTreeSet<Listener>, Option<RunningVoters>), ErrorReport>;
 
-/// Checks files, and passes the result to the driver.
+/// Reads and checks the configuration files for a reload, and passes the result to the driver.
 pub(crate) struct Reloads {
     launcher: Arc<Launcher>,
     pub(super) inbox: InboxSender,
-    /// Locked during a check, whose result is valid only for the configuration that runs meanwhile.
+    /// Allows one reload at a time. The result of a check is valid only for the configuration that
+    /// was running during the check.
     turn: Mutex<()>,
 }
 
@@ -65,7 +67,8 @@ impl Reloads {
         read.map_err(|error| launcher_error(&error).into())
     }
 
-    /// Lets the driver apply the files, or report why they are refused.
+    /// Checks the files, and passes the result to the driver, which applies them or reports why
+    /// they are refused.
     pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, requester: Requester) {
         let _turn = self.turn.lock().await;
         let Some(current) = self.current(requester.answer.is_none()).await else {
@@ -78,7 +81,8 @@ impl Reloads {
         self.inbox.send(Notification::Reload(checked, requester));
     }
 
-    /// Makes all checks of a reload, and changes nothing. Returns the configuration and its digest.
+    /// A dry run: makes all checks of a reload, and changes nothing. Returns the configuration and
+    /// its digest.
     pub(crate) async fn try_out(&self, files: Files) -> Result<(Config, String), ErrorReport> {
         let _turn = self.turn.lock().await;
         let current = self.current(false).await.ok_or_else(no_answer)?;
@@ -95,8 +99,9 @@ impl Reloads {
         Ok((Arc::unwrap_or_clone(valid.node.config), digest))
     }
 
-    /// Reports a refused reload if the disk has other files than those that were `restored` after a
-    /// crash.
+    /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
+    /// If the files on disk differ from them, this reports a refused reload, so that the operator
+    /// sees that they are not in force.
     pub(crate) async fn report_other_files(&self, restored: FilesDigest) {
         let _turn = self.turn.lock().await;
         let Some(files) = self
@@ -123,7 +128,8 @@ impl Reloads {
         ));
     }
 
-    /// `None` if the driver is overloaded, or repeats the signal later.
+    /// Asks the driver for the running configuration. `None` if the driver's inbox is full, or if
+    /// the driver postpones a SIGHUP because a new daemon is starting.
     async fn current(&self, is_signal: bool) -> Option<Current> {
         self.inbox
             .ask(|answer| Notification::BeginReload { is_signal, answer })
@@ -142,8 +148,8 @@ impl Reloads {
         let check = move || {
             let ports = in_use.iter().map(Listener::port).collect();
             let running = Running::new(&node, ports, voters);
-            // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies
-            // the node again.
+            // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
+            // reload starts a new daemon, which identifies the node again.
             let valid = validate(&files, |_| Ok(node.identity), Before::Running(&running))?;
             valid.log_warnings();
             Ok(Box::new(prepare(
@@ -164,8 +170,8 @@ pub(crate) fn no_answer() -> ErrorReport {
     Failure::new("the daemon is stopping or overloaded", hint).into()
 }
 
-/// Decides how the node applies a configuration, and opens the listeners that are not `in_use`.
-/// Those of a trial get no clients.
+/// Decides whether a reload needs a new daemon. If not, opens the listeners that are not `in_use`
+/// yet. With `is_trial` the new listeners accept no clients.
 fn prepare(
     current: &Config,
     in_use: &BTreeSet<Listener>,
@@ -195,7 +201,8 @@ fn prepare(
     let new = configured
         .difference(in_use)
         .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
-    // For example, a service listens at one address instead of all.
+    // Whether a listener that the reload closes has a successor on the same port, for example
+    // because a service now listens at one address instead of all.
     let keeps_port = |closed: &Listener| {
         configured
             .iter()
@@ -205,8 +212,9 @@ fn prepare(
         .map(|new| Ok((*new, new.open(&config.proxy, launcher, !is_trial)?)))
         .collect::<Result<_, Failure>>()
     {
-        // Only sockets of one user can share a port. A new daemon opens them before it changes its
-        // user, as this one has.
+        // The old listener still occupies the port, and only sockets of the same user can share a
+        // port. A new daemon can open the successor, because it does so before it changes its user,
+        // as this daemon did for the old listener.
         Err(_) if in_use.difference(&configured).any(keeps_port) => Method::NewDaemon,
         opened => Method::InPlace(opened?),
     };

@@ -27,11 +27,13 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
 use chinthe_wire::vip_id;
 
-/// keepalived has to answer this often. One answer could be a regular advertisement.
+/// How often `chinthe adopt` tests that keepalived answers a VRRP resignation. A single answer
+/// could be a regular advertisement that has arrived by chance.
 const TESTS: u32 = 3;
 const ANSWER_TIME: Duration = Duration::from_millis(200);
-/// For all other steps. Longer than keepalived's usual intervals, so that an error can name the
-/// difference.
+/// The timeout of each step of `chinthe adopt` except `Testing`. It is longer than keepalived's
+/// usual advertisement intervals, so that an advertisement arrives and the error can name the
+/// setting that differs.
 const STEP_TIME: Duration = Duration::from_millis(2500);
 const RETRY_TIME: Duration = Duration::from_secs(1);
 
@@ -41,7 +43,7 @@ pub(crate) struct Adoption {
     request: Option<Request>,
 }
 
-/// The virtual router of one VIP.
+/// The VRRP virtual router of one VIP.
 #[derive(Default)]
 struct Router {
     socket: Option<VrrpSocket>,
@@ -49,15 +51,16 @@ struct Router {
     opening: Option<JoinHandle<io::Result<OwnedFd>>>,
     /// When and why the socket has failed.
     failure: Option<(Time, String)>,
-    /// `None` while this node does not advertise.
+    /// When the next VRRP advertisement is due. `None` while this node does not advertise.
     advertise_at: Option<Time>,
-    /// What has arrived since this node last resigned, or the last difference before that.
+    /// `Ok` if a matching VRRP advertisement has arrived since this node last resigned. `Err` names
+    /// the setting in which the last advertisement differed from this node's.
     received: Option<Result<(), &'static str>>,
 }
 
 struct Request {
     name: String,
-    /// The VIP with its whole group.
+    /// The VIP that the operator has named, and the other VIPs of its group.
     vips: Vec<VipId>,
     step: Step,
     ends_at: Time,
@@ -98,7 +101,8 @@ impl Router {
         }
     }
 
-    /// The interface may have been replaced, so another socket follows.
+    /// Logs a socket error and closes the socket. A new one is opened after `RETRY_TIME`, because
+    /// the interface may have been replaced.
     fn fail(&mut self, error: String, now: Time) {
         if self
             .failure
@@ -113,8 +117,8 @@ impl Router {
 
     fn resign(&mut self, now: Time) {
         self.read();
-        // A difference still counts: keepalived may send nothing more while it receives
-        // advertisements that it refuses.
+        // Forget a matching advertisement, but keep a mismatch for the error message. keepalived
+        // may send nothing more while it receives advertisements that it refuses.
         self.received = self.received.filter(Result::is_err);
         self.advertise_at = None;
         self.send(RESIGNED, now);
@@ -130,7 +134,7 @@ impl Router {
 }
 
 impl Adoption {
-    /// Begins an operator's request, or refuses it. Returns the inputs for the core.
+    /// Begins an operator's `chinthe adopt`, or refuses it. Returns the inputs for the core.
     pub(crate) fn begin(
         &mut self,
         request: AdoptRequest,
@@ -144,7 +148,7 @@ impl Adoption {
                 vips
             }
             outcome => {
-                // Fails if the client has closed its connection.
+                // The send fails only if the admin client has disconnected.
                 let _ = answer
                     .send(outcome.map(|_| format!("chinthe holds `{}` already", request.vip)));
                 return Vec::new();
@@ -173,7 +177,7 @@ impl Adoption {
         inputs
     }
 
-    /// The VIPs that a request moves.
+    /// Checks that this node can carry out `chinthe adopt` now. Returns the VIPs that would move.
     fn check(
         &self,
         request: &AdoptRequest,
@@ -251,7 +255,7 @@ impl Adoption {
         Ok(group.map(|vip| vip.id).collect())
     }
 
-    /// Opens and closes sockets as the configuration requires.
+    /// Opens and closes VRRP sockets as the configuration requires.
     pub(crate) fn update_sockets(&mut self, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         let mut before = std::mem::take(&mut self.routers);
         for vip in &node.config.vips {
@@ -286,8 +290,8 @@ impl Adoption {
         }
     }
 
-    /// Sends the advertisements that are due, and continues a request. The control loop runs often
-    /// enough for both.
+    /// Sends the VRRP advertisements that are due, and continues a running `chinthe adopt`. No
+    /// timer is needed, because the control loop calls this often enough.
     pub(crate) fn update(&mut self, core: &Core, now: Time) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
             let request = self
@@ -300,7 +304,8 @@ impl Adoption {
                 Some(Step::Testing { .. } | Step::Acquiring) | None => is_held_here(core, *vip),
             };
             if !is_master {
-                // Without a successor, keepalived should not wait for three intervals.
+                // If no other chinthe node can take the VIP, send a VRRP resignation, so that
+                // keepalived takes over without waiting for three intervals.
                 if router.advertise_at.take().is_some()
                     && core
                         .members()
@@ -320,7 +325,7 @@ impl Adoption {
         };
         let step = request.step;
         if let Some(result) = self.advance(&mut request, core, now) {
-            // Fails if the client has closed its connection.
+            // The send fails only if the admin client has disconnected.
             let _ = request.answer.send(result);
             return request
                 .vips
@@ -341,7 +346,7 @@ impl Adoption {
             .collect()
     }
 
-    /// Returns the result when the request has ended.
+    /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.
     fn advance(&mut self, request: &mut Request, core: &Core, now: Time) -> Option<AdoptResult> {
         let Request {
             name,

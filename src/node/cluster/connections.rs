@@ -11,17 +11,18 @@ use chinthe_proxy::Counters;
 
 const KEY: &str = "work/";
 const SLOTS: usize = 16;
-/// An entry has about 30 bytes, and 50 at most. All slots have room for some 3,000 services and
-/// backends with connections.
+/// How many connection counts share one gossip value. An entry has about 30 bytes, and 50 at most.
+/// All slots together have room for some 3,000 services and backends with connections.
 const ENTRIES_PER_SLOT: usize = 190;
-/// The numbers change all the time, so a node publishes them only this often.
+/// How often a node publishes its connection counts. They change all the time, so publishing each
+/// change would flood gossip.
 const INTERVAL: Duration = Duration::from_millis(900);
 
-/// A node's connections by the id of a service or backend: those that are open, and all since its
-/// start.
+/// A node's connection counts by the id of a service or backend, as (open now, total since the
+/// start).
 pub(crate) type Connections = BTreeMap<u64, (u64, u64)>;
 
-/// The values that this node publishes.
+/// This node's connection counts, as gossip keys and values.
 #[derive(Debug, Default)]
 pub(crate) struct OwnConnections {
     values: Vec<(String, String)>,
@@ -29,7 +30,8 @@ pub(crate) struct OwnConnections {
 }
 
 impl OwnConnections {
-    /// All slots. Those that are not needed are empty; backends that don't fit are left out.
+    /// The gossip key and value of each slot, recomputed once per `INTERVAL`. Unused slots are
+    /// empty, and backends that don't fit are left out.
     pub(crate) fn values(&mut self, counters: &Counters, now: Time) -> Vec<(String, String)> {
         if now >= self.due_at {
             self.due_at = now + INTERVAL;

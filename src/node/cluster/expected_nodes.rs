@@ -12,19 +12,19 @@ use chinthe_report::status::Peer;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ExpectedNodes {
-    /// The latest addresses of each seed that is a name.
+    /// The latest DNS result for each seed that is a host name.
     resolved: BTreeMap<String, Vec<IpAddr>>,
-    /// The names of the configuration's nodes that have left in an orderly way, by address. The
-    /// core forgets them after a minute.
+    /// The names of the configured nodes that have shut down cleanly, by address. They are stored
+    /// here because the core forgets such a member after a minute.
     stopped: BTreeMap<IpAddr, String>,
     pub(crate) edits: Edits,
 }
 
-/// What operators have changed in the configuration's list of nodes. Each node has its possible
-/// addresses.
+/// The nodes that reloads have added to the configuration or removed from it. Both maps lead from a
+/// node's name to its possible addresses.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(crate) struct Edits {
-    /// The latest list; `None` before the first one.
+    /// The nodes that the configuration names now; `None` before the first update.
     named: Option<BTreeMap<String, Vec<IpAddr>>>,
     /// The nodes that were added or removed, and have not been alive since.
     changed: BTreeMap<String, Vec<IpAddr>>,
@@ -54,7 +54,8 @@ impl Edits {
         self.changed.contains_key(&peer.name)
     }
 
-    /// Whether the node at this address was removed from the configuration after its end.
+    /// Whether the node at this address was removed from the configuration, and has not been alive
+    /// since.
     pub(crate) fn is_removed(&self, address: IpAddr) -> bool {
         let has = |nodes: &BTreeMap<_, Vec<_>>| {
             nodes.values().any(|addresses| addresses.contains(&address))
@@ -64,13 +65,13 @@ impl Edits {
 }
 
 impl ExpectedNodes {
-    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay. True
-    /// if they have changed.
+    /// Stores the DNS result for a seed's host name. An empty result keeps the previous addresses.
+    /// Returns whether the addresses have changed.
     pub(crate) fn resolve(&mut self, seed: String, addresses: Vec<IpAddr>) -> bool {
         !addresses.is_empty() && self.resolved.insert(seed, addresses.clone()) != Some(addresses)
     }
 
-    /// The latest addresses of a seed that is a name.
+    /// The latest DNS result for a seed's host name.
     pub(crate) fn addresses_of(&self, seed: &str) -> Vec<IpAddr> {
         self.resolved.get(seed).cloned().unwrap_or_default()
     }
@@ -109,12 +110,13 @@ impl ExpectedNodes {
         }
     }
 
-    /// The names of the configuration's nodes that have left in an orderly way.
+    /// The names of the configured nodes that have shut down cleanly.
     pub(crate) fn stopped(&self) -> impl Iterator<Item = String> {
         self.stopped.values().cloned()
     }
 
-    /// The named nodes that are no members and have not left. A dead member is reported as such.
+    /// The configured nodes that are not members of the cluster and have not shut down cleanly.
+    /// Dead members are not included, because they have a problem report of their own.
     pub(crate) fn missing(&self, core: &Core, config: &Config, identity: &Identity) -> Vec<Peer> {
         let is_known = |address: &IpAddr| {
             *address == identity.address
@@ -124,8 +126,8 @@ impl ExpectedNodes {
                     .iter()
                     .any(|(_, member)| member.address() == *address)
         };
-        // A name server can fail while the node is well, and a node can have moved to another
-        // address.
+        // Also match nodes by name: DNS can fail while the node is healthy, and a node can have
+        // moved to another address.
         let has_known_name = |peer: &Peer| {
             let host = peer.name.split('.').next().unwrap_or_default();
             let mut names = core.members().iter().map(|(_, member)| member.name());
@@ -156,7 +158,8 @@ impl ExpectedNodes {
             .collect()
     }
 
-    /// What the configuration calls the node at an address.
+    /// The name and address by which the configuration lists the node at `address`. An unlisted
+    /// node is called by its address.
     pub(crate) fn peer(&self, address: IpAddr, config: &Config) -> Peer {
         let named = self
             .named(config)
@@ -216,7 +219,7 @@ mod tests {
     use super::*;
     use crate::setup::example;
 
-    /// The names of the nodes that ha1 misses, without any member.
+    /// The names of the nodes that ha1 reports as missing while it knows no other member.
     fn missing(cluster: &str, expected: &ExpectedNodes) -> Vec<String> {
         let (config, identity, core) =
             example::started(&format!("[cluster]\nname = 'myweb'\n{cluster}"));

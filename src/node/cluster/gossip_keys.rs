@@ -55,18 +55,19 @@ pub(crate) const ADMIN_ADDRESS: &str = "addr";
 
 /// A node publishes no more problems than this, the most urgent ones.
 const MAX_PROBLEMS: usize = 10;
-/// The longest problem, and the longest answer in a reload. In bytes.
+/// The maximum length, in bytes of JSON, of a problem or of a reload answer in gossip.
 const MAX_TEXT_LENGTH: usize = 1500;
-/// The longest error of a configuration. In characters, of which JSON writes some with six bytes.
+/// A configuration error is cut to this many characters for gossip. JSON needs up to six bytes for
+/// one character.
 const MAX_ERROR_LENGTH: usize = 200;
-/// The end of the year 9999. A later stamp of an override is ignored: none could follow it. In
-/// milliseconds.
+/// The end of the year 9999, in milliseconds since the epoch. An override with a later timestamp is
+/// ignored, because no newer override could ever replace it.
 const LATEST_STAMP: u64 = 253_402_300_799_999;
 
-/// One moment on the clocks of all nodes.
+/// The current time on this node's clocks, and the offsets of the other members' wall clocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clocks<'a> {
-    /// Milliseconds since the epoch.
+    /// This node's wall clock, in milliseconds since the epoch.
     pub(crate) wall: u64,
     /// This node's monotonic clock.
     pub(crate) now: Time,
@@ -88,7 +89,8 @@ pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) ->
     i64::try_from(difference).unwrap_or(i64::MAX)
 }
 
-/// The values that follow from the state of the core and from the configuration.
+/// The gossip keys and values that this node derives from the state of the core and from the
+/// configuration.
 pub(crate) fn node_values(
     core: &Core,
     node: &Node,
@@ -131,19 +133,19 @@ pub(crate) fn node_values(
             .map(|backend| letter(backend.views().get(me)))
             .collect(),
     );
-    // An override that is replaced leaves its slot to another one: the other nodes read a limited
-    // number of keys.
+    // The keys of overrides are numbered slots, which are reused, because the other nodes read only
+    // a limited number of keys.
     let overrides = core.overrides().iter().collect::<Vec<_>>();
     values.extend(write_slots(OVERRIDE, overrides.len(), overrides));
     values
 }
 
-/// The value with the time of the cluster's start, in milliseconds since the epoch.
+/// The gossip key and value for the time of the cluster's start, in milliseconds since the epoch.
 pub(crate) fn cluster_start_value(started: u64) -> (String, String) {
     (CLUSTER_START.into(), write(&started))
 }
 
-/// The time in another node's [`cluster_start_value`].
+/// The time of the cluster's start that another node has published with [`cluster_start_value`].
 pub(crate) fn cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
     read(values, CLUSTER_START)
 }
@@ -158,7 +160,8 @@ fn read<T: DeserializeOwned>(values: &BTreeMap<String, String>, key: &str) -> Op
     serde_json::from_str(values.get(key)?).ok()
 }
 
-/// This many keys that begin with `prefix`, with the first entries. The other keys are empty.
+/// Returns `slots` gossip keys, `prefix` followed by a number, each with one of the `entries` as
+/// JSON. Surplus entries are left out, and surplus keys get an empty value.
 pub(super) fn write_slots(
     prefix: &str,
     slots: usize,
@@ -184,7 +187,8 @@ pub(super) fn read_slots<T: DeserializeOwned>(
     slots.filter_map(|(_, value)| serde_json::from_str(value).ok())
 }
 
-/// All slots for problems. A problem that is too long for one is left out.
+/// The gossip keys and values for this node's problems. A problem that is too long for one value is
+/// left out.
 pub(crate) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (String, String)> {
     let shared = problems
         .iter()
@@ -207,7 +211,8 @@ fn shorten(error: &str) -> String {
     error.chars().take(MAX_ERROR_LENGTH).collect()
 }
 
-/// The problems that a member sees. Of one that this version can't read, only the kind is known.
+/// The problems that a member has published. If this version can't parse one, only its kind is
+/// returned.
 pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
     let in_slot = |slot| {
         let key = format!("{PROBLEM}{slot}");
@@ -228,12 +233,13 @@ pub(crate) fn reload_request(request: Option<Request>) -> (String, String) {
     )
 }
 
-/// The nodes that the next request is not for. Gossip delivers a node's values in their order.
+/// The gossip value with the nodes that the next reload request leaves out (`--without`). It
+/// arrives before that request, because gossip delivers a node's values in order.
 pub(crate) fn left_out_nodes(names: &[String]) -> (String, String) {
     (LEFT_OUT.to_owned(), write(&names))
 }
 
-/// Another node's request, unless it leaves `node` out.
+/// The reload request in another node's gossip values, unless that request leaves `node` out.
 pub(crate) fn parse_reload_request(
     values: &BTreeMap<String, String>,
     node: &str,
@@ -242,7 +248,8 @@ pub(crate) fn parse_reload_request(
     read(values, RELOAD).filter(|_| left_out.iter().all(|name| name != node))
 }
 
-/// The answer to a request of `node`. A long error loses its end.
+/// The gossip key and value of this node's answer to a reload request from `node`. A long error is
+/// truncated.
 pub(crate) fn reload_answer(node: &str, mut answer: Option<Answer>) -> (String, String) {
     if let Some(Answer {
         outcome: Err(error),
@@ -330,7 +337,8 @@ pub(crate) fn overrides(
     let valid =
         read_slots(values, OVERRIDE).filter(|(target, entry)| is_valid_override(target, entry));
     valid.map(move |(target, mut entry): (OverrideTarget, Override)| {
-        // The time is that of the node on which the operator set the override.
+        // The expiry is a time on the wall clock of the node where the operator set the override,
+        // so correct it by that node's clock offset.
         let ahead = clocks.ahead.get(&entry.stamp.writer).copied().unwrap_or(0);
         let wall = clocks.wall.saturating_add_signed(ahead);
         entry.expires_at = entry

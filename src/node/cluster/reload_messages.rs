@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What the operator's node requests from all others.
+/// One step of a cluster reload, which the operator's node requests from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request {
-    /// A random number, the same in both steps.
+    /// A random number that identifies the reload. Its check step and its apply step have the same
+    /// id.
     pub(crate) id: u64,
     pub(crate) step: Step,
 }
@@ -18,7 +19,7 @@ pub(crate) enum Step {
     Apply,
 }
 
-/// The current requests of other nodes, by their names.
+/// The current reload request of each other node, by the node's name.
 pub(crate) type Requests = BTreeMap<String, Request>;
 
 /// The digest of the configuration that a node has checked or applied, or its first error.
@@ -33,7 +34,7 @@ pub(crate) struct Answer {
     pub(crate) admin_listeners: Option<String>,
 }
 
-/// The cluster as this node sees it.
+/// The members of the cluster and their answers, as the node that runs a cluster reload sees them.
 #[derive(Debug)]
 pub(crate) struct View {
     /// The digest of this node's running configuration.

@@ -10,9 +10,10 @@ use crate::setup::Node;
 use chinthe_core::Time;
 use chinthe_peers::gossip::Directory;
 
-/// A dead node stays listed, so that the scraper reports it as down instead of forgetting it.
+/// How long a dead node stays a scrape target, so that Prometheus reports it as down instead of
+/// forgetting it.
 const KEEP_DEAD: Duration = Duration::from_secs(24 * 3600);
-/// Twice the largest number of members.
+/// The maximum number of scrape targets: twice the largest number of members.
 const MAX_NODES: usize = 128;
 
 /// The address of this node's admin server, if other nodes can reach it.
@@ -56,7 +57,8 @@ struct Target {
 }
 
 impl ScrapeTargets {
-    /// Adds, changes and removes nodes.
+    /// Updates the scrape targets from the members' gossip values, and removes nodes that have left
+    /// or have been dead for a day.
     pub(crate) fn update(&mut self, directory: &Directory, now: Time) {
         for (name, entry) in &directory.members {
             if entry.has_left() {
@@ -185,7 +187,7 @@ mod tests {
             now + HOUR,
         );
         assert_eq!(names(&targets), ["ha2 192.0.2.2:7781"]);
-        // Gossip removes dead nodes earlier.
+        // The target stays listed after gossip has removed the dead node.
         targets.update(&Directory::default(), now + 23 * HOUR);
         assert_eq!(names(&targets).len(), 1);
         targets.update(&Directory::default(), now + 25 * HOUR);

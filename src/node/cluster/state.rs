@@ -19,12 +19,14 @@ use chinthe_peers::gossip::{Directory, Entry, STATE};
 use chinthe_report::status::Problem;
 use chinthe_wire::member_id;
 
-/// The values of the other members, and what this node has made of them. A copy is cheap.
+/// The gossip values of the other members, and the state that this node derives from them. Cloning
+/// it is cheap.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterState {
-    /// The values as they last arrived.
+    /// The other members' gossip values as they last arrived.
     directory: Arc<Directory>,
-    /// The verdicts that the core has received, as in [`gossip_keys::health_views`].
+    /// Each member's verdicts on all backends, as last passed to the core.
+    /// [`gossip_keys::health_views`] defines the order.
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
     pub(crate) others: MemberValues,
     /// When the first node started since all nodes were last stopped, in milliseconds since the epoch.
@@ -49,7 +51,7 @@ pub(crate) struct MemberValues {
 /// configuration are missing.
 pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>;
 
-/// What the driver has to do after new values have arrived.
+/// What the driver has to do after new gossip values have arrived.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) inputs: Vec<Input>,
@@ -80,7 +82,7 @@ impl ClusterState {
         targets
     }
 
-    /// Stores the values of the other members.
+    /// Stores new gossip values of the other members, and returns what follows from them.
     pub(crate) fn update(
         &mut self,
         directory: Directory,
@@ -91,8 +93,8 @@ impl ClusterState {
         self.apply_directory(node, clocks)
     }
 
-    /// Applies the stored values to another configuration. The core has dropped all health views,
-    /// and other members may have the same configuration now.
+    /// Evaluates the stored gossip values again after a reload. The core has dropped all health
+    /// views, and other members may have the same configuration as this node now.
     pub(crate) fn reload(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
         self.health_views.clear();
         self.apply_directory(node, clocks)
@@ -151,7 +153,8 @@ impl ClusterState {
         changes
     }
 
-    /// The health views of a member that differ from before.
+    /// Stores a member's health views. Returns an input for the core for each service whose
+    /// verdicts have changed.
     fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
         let before = self.health_views.get(&member);
         let views = match (
@@ -188,8 +191,8 @@ impl ClusterState {
         self.health_views.remove(&member);
     }
 
-    /// True once, when the values of all live members have arrived. A starting node then knows the
-    /// overrides.
+    /// Returns true once: when the gossip values of all live members have arrived for the first
+    /// time. A starting node then knows the operator's overrides.
     pub(crate) fn becomes_synced(&mut self, core: &Core, now: Time) -> bool {
         if self.is_synced {
             return false;
@@ -250,7 +253,8 @@ impl ClusterState {
         }
     }
 
-    /// The sum of the connections of the other members that are present.
+    /// The connection counts of all other members that are alive or suspect, added up for each
+    /// service and backend.
     pub(crate) fn connections(&self, core: &Core, now: Time) -> Connections {
         let mut sums = Connections::new();
         for (_, member) in core.members().alive_or_suspect(now) {
@@ -292,7 +296,7 @@ mod tests {
         ahead: &BTreeMap::new(),
     };
 
-    /// What `ha2` publishes.
+    /// A gossip directory in which `ha2` publishes `values`.
     fn directory(values: &[(&str, &str)]) -> Directory {
         let values = [(STATE, "up"), ("cfg", DIGEST)].iter().chain(values);
         let entry = Entry {

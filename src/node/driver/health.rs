@@ -20,7 +20,8 @@ use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
-/// The thread "health", as the control loop uses it.
+/// The control loop's handle for the `health` thread, which runs the health checks and the `notify`
+/// commands.
 pub(crate) struct Health {
     pub(super) checks: HealthChecks,
     pub(super) notify: Schedule,
@@ -38,13 +39,13 @@ impl Health {
         }
     }
 
-    /// Continues with the configuration that the core has just received.
+    /// Restarts the health checks for a reloaded configuration. The core must have it already.
     pub(super) fn reload(&mut self, config: &Config, core: &Core) {
         self.notify_failures
             .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.checks.replace(&config.services, &config.checks);
-        // The health checks of new and changed backends have just started, also of those in
-        // maintenance.
+        // `replace` has started the checks of all new and changed backends, so pause those of
+        // backends in maintenance again.
         for backend in core.services().iter().flat_map(Service::backends) {
             if backend.admin() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
@@ -52,7 +53,8 @@ impl Health {
         }
     }
 
-    /// Passes on to the health checks that a UDP backend has refused a client.
+    /// If `report` says that a UDP backend has refused a client's datagram, passes that on to the
+    /// backend's health check.
     pub(super) fn record_closed_port(&self, report: ProxyReport, config: &Config) {
         let udp = config
             .services
@@ -71,7 +73,7 @@ impl Health {
         }
     }
 
-    /// Starts the commands of a transition. Does not wait for them.
+    /// Starts the `notify` commands for a VIP's state transition. Does not wait for them.
     pub(super) fn notify(&mut self, transition: &Transition, node: &Node) {
         self.notify_failures.remove(&transition.vip);
         if node
@@ -83,7 +85,8 @@ impl Health {
         }
     }
 
-    /// Starts the commands that are due without a transition.
+    /// Runs `notify` commands again when a repetition is due. After a failure only the failed
+    /// commands run.
     pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node) {
         for Repetition {
             transition,
@@ -102,7 +105,7 @@ impl Health {
         }
     }
 
-    /// The commands of `notify` that have failed.
+    /// A problem for each VIP whose `notify` command has failed.
     pub(super) fn problems(&self, core: &Core) -> Vec<Problem> {
         let problem = |(vip, failure): (&VipId, &NotifyFailure)| {
             Some(Problem::NotifyFailed {
@@ -113,7 +116,8 @@ impl Health {
         self.notify_failures.iter().filter_map(problem).collect()
     }
 
-    /// Passes the core's verdict to the checks of a backend, whose pace depends on it.
+    /// Tells the health checker which addresses of a backend the core regards as down, because the
+    /// check interval depends on that.
     pub(super) fn follow_verdict(&self, id: BackendId, core: &Core) {
         if let Some((_, backend)) = core.backend(id) {
             self.checks.set_down(id, backend.addresses_down());
@@ -308,11 +312,12 @@ pub(super) fn report_check(
     }
 }
 
-/// A backend that has not accepted a client's connection is ejected until its next health check
-/// succeeds.
+/// Turns a failed or overdue connect of the proxy into an input for the core, which ejects the
+/// backend until its next health check succeeds.
 pub(super) fn read_connect_failure(report: ProxyReport) -> Option<Input> {
     match report {
-        // These say nothing about the backend. The health checks notice if they last.
+        // A missing route or local port is a fault of this node, so the backend is not ejected. If
+        // the fault lasts, the health checks fail too.
         ProxyReport::ConnectFailed {
             reason: ConnectFailure::NoRoute | ConnectFailure::NoPort,
             ..

@@ -60,7 +60,7 @@ use chinthe_wire::seal::Channel;
 
 /// The number of packets from the guard that are handled before the loop turns to its other inputs.
 const READ_LIMIT: usize = 256;
-/// How soon the node stops after its launcher.
+/// How often the daemon checks whether `SIGSTOP` has stopped its launcher.
 const LAUNCHER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long gossip may take to tell all members that this node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -86,26 +86,28 @@ pub(super) struct Driver {
 
 /// Why the control loop has ended.
 pub(super) enum End {
-    /// The node has stopped; with the reason if no operator has stopped it.
+    /// The node has stopped. The `Failure` is the error that stopped it, and is `None` after an
+    /// operator's stop.
     Stopped(Option<Failure>, OldDaemons),
-    /// A new daemon continues.
+    /// A new daemon has taken over from this one.
     Replaced(Box<Replaced>),
-    /// This is a new daemon, and the old one continues.
+    /// This daemon was started for an upgrade but has not taken over. The old daemon continues.
     Unused,
 }
 
-/// The node is stopping.
+/// The state of a node that is shutting down.
 pub(super) struct Stop {
     /// Why the node can't continue, if no operator has stopped it.
     error: Option<Failure>,
-    /// Lasts until the driver has ended.
+    /// Keeps the tracing span `node.stop` open until the driver has ended.
     _span: tracing::Span,
 }
 
 impl Driver {
     /// Runs the loop. A new daemon first takes over from the old one.
     pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> End {
-        // The outputs wait: a new daemon must send nothing before it has the state.
+        // Record the inputs without carrying out the core's outputs: during an upgrade, the new
+        // daemon must send nothing before it has the old daemon's state.
         for input in self.services.listening_changes(&self.core, &self.node) {
             self.core.record(input, clock::now());
         }
@@ -115,11 +117,12 @@ impl Driver {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return End::Unused;
         }
-        // A daemon without an old one begins with its own events.
+        // Start storing events. After an upgrade this has no effect, because `take_over` has
+        // already passed in the old daemon's events.
         self.report.events.inherit(String::new());
         self.services.update_pools(&self.core, &self.node);
         self.carry_out_outputs();
-        // Reports that arrived while the node started do not wake the loop.
+        // Read the guard's reports that arrived during the start, because they don't wake the loop.
         self.read_guard();
         self.publish_snapshot();
         self.admin.pause.send_replace(false);
@@ -181,11 +184,11 @@ impl Driver {
         self.guard.stop();
         self.services.forwarding.stop();
         self.services.proxy.close_listeners();
-        // Connections through the VIPs have had their time, or their packets now reach another
-        // node.
+        // End the connections through the VIPs. Their drain time is over, or their packets now
+        // reach another node.
         self.services
             .abandon_connections(&vip_addresses(&self.node.config));
-        // Other nodes continue them.
+        // Stop counting the connections that the kernel forwards: other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
         End::Stopped(
             self.stop.and_then(|stop| stop.error),
@@ -220,8 +223,8 @@ impl Driver {
         }
     }
 
-    /// Stands still while the launcher is stopped, so that an operator can stop the whole node with
-    /// `SIGSTOP`, as one without a launcher. The guard then gives the VIPs away.
+    /// Blocks the control loop while the launcher is stopped, so that `SIGSTOP` to the main process
+    /// stops the whole node. The guard then sees a hung daemon and gives up the VIPs.
     fn stop_with_launcher(&mut self) {
         let now = clock::now();
         if now < self.check_launcher_at {
@@ -233,7 +236,8 @@ impl Driver {
         self.check_launcher_at = now + LAUNCHER_CHECK_INTERVAL;
     }
 
-    /// The other threads and processes may have paused, too.
+    /// Reports that the control loop has woken `late`. The proxy workers and the forwarder may have
+    /// been paused too, so their hang timeouts start again.
     fn report_pause(&mut self, late: Duration) {
         let now = self.round.woke_at();
         self.report
@@ -324,7 +328,8 @@ impl Driver {
             self.begin_stop(Some(error));
         }
         self.services.forwarding.forget_local_addresses();
-        // Clients that wait because there was no route try again.
+        // Updating the pools makes the proxy retry the clients that wait because there was no route
+        // to a backend.
         self.services.has_outdated_pools = true;
     }
 
@@ -358,7 +363,8 @@ impl Driver {
         self.carry_out(Output::Advertise(advertisement));
     }
 
-    /// A starting node takes no VIP before it has the health views and overrides of its peers.
+    /// Tells the core when the health views and overrides of the peers have arrived. A starting
+    /// node takes no VIP before that.
     fn check_sync(&mut self) {
         if self
             .network
@@ -443,7 +449,8 @@ impl Driver {
                     }
                 }
                 Notification::Seed { name, addresses } => self.network.add_seed(name, addresses),
-                // The client has given up, and was told that nothing has changed.
+                // Skip the override if the request has timed out, because the client was told that
+                // nothing has changed.
                 Notification::SetOverride { answer, .. } if answer.is_closed() => {}
                 Notification::SetOverride {
                     request,
@@ -451,8 +458,8 @@ impl Driver {
                     answer,
                     span,
                 } => {
-                    // By reference: this may be the last handle of the parent, if the client has
-                    // closed its connection.
+                    // Pass the parent span by reference, so that it stays open. If the client has
+                    // disconnected, `span` is its last handle.
                     let _span = tracing::info_span!(parent: &span, "driver.said").entered();
                     let outcome = self.set_override(&request, &operator);
                     self.answer(Some(answer), outcome);
@@ -465,14 +472,14 @@ impl Driver {
                         let in_use = self.services.listeners.in_use();
                         (self.node.clone(), in_use, self.voters())
                     };
-                    // Fails if the background thread has ended.
+                    // The send fails only if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
                 }
                 Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
                 Notification::Reload(checked, requester) => self.reload(checked, requester),
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
-                    // Fails if the background thread has ended.
+                    // The send fails only if the background thread has ended.
                     let _ = answer.send(self.network.cluster.reload_view(
                         &self.core,
                         &self.node,
@@ -491,7 +498,7 @@ impl Driver {
                     self.handle_all(inputs);
                 }
                 Notification::ListOldConnections(service, answer) => {
-                    // Fails if the client has closed its connection.
+                    // The send fails only if the admin client has disconnected.
                     let _ = answer.send(self.services.old_daemons.request_lists(service));
                 }
                 Notification::Refresh(answer) => self.report.status.request(Some(answer)),
@@ -525,7 +532,8 @@ impl Driver {
                 return;
             }
             HealthReport::EmptyFile { check } => {
-                // The last result stays, also that of the daemon before an upgrade.
+                // An empty check file keeps the last result, even one from before an upgrade. If
+                // there is no result yet, the check passes.
                 if core.check_result(check).verdict == core::Verdict::Unknown {
                     self.handle_health(HealthReport::Command {
                         check,
@@ -538,8 +546,8 @@ impl Driver {
                 return self.health.handle_notified(&change, failure);
             }
             HealthReport::Path { number, outcome } => {
-                // A failure can end with a hand-over before the next regular snapshot, and the log
-                // has to name it.
+                // Take a snapshot now. A failed path check can move the VIP before the next regular
+                // snapshot, and the failure would then be missing from the log.
                 self.report.status.request(None);
                 Some(Input::PathChecked {
                     number,
@@ -550,7 +558,8 @@ impl Driver {
         self.handle_all(Vec::from_iter(input));
     }
 
-    /// Returns all overrides of the same target that are then in force.
+    /// Sets an operator's override. Returns all overrides of the same target that are then in
+    /// force.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
         let target = overrides::check(&self.core, &self.node, request)?;
         let now = clock::now();
@@ -694,7 +703,8 @@ impl Driver {
         }
     }
 
-    /// A due deadline of the core, for example a takeover, comes before gossip and reports.
+    /// Publishes gossip values, log lines and the snapshot. If a deadline of the core is due, for
+    /// example a takeover, this waits for a later round, unless the snapshot is overdue.
     fn report_if_idle(&mut self) {
         let now = clock::now();
         if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
@@ -740,9 +750,11 @@ impl Driver {
         );
     }
 
-    /// Answers an operator. The status comes first, so that the client finds its change there.
+    /// Replies to an operator's request. A new snapshot is published first, so that the client's
+    /// next status query shows the change.
     fn answer<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
-        // Operators are served after the guard's reports and the messages of this round are read.
+        // It is safe to decide in the middle of a round, because the guard's reports and the peers'
+        // messages are read before the operators' requests.
         self.core.decide(self.round.woke_at());
         self.carry_out_outputs();
         if self.services.has_outdated_pools {
@@ -750,12 +762,13 @@ impl Driver {
         }
         self.report_changes();
         self.publish_snapshot();
-        // Fails if the client has closed its connection. The log has the result.
+        // The send fails only if the admin client has disconnected. The log has the result.
         let _ = client.map(|client| client.send(outcome));
     }
 
-    /// Lets the guard look for faults that only the status shows: a firewall that fails path
-    /// checks, and another machine that uses a held VIP. That one may be silent until it is asked.
+    /// Asks the guard for two diagnoses that only the status uses: which firewall chains may drop
+    /// failing path checks, and whether another machine uses a VIP that this node holds. Such a
+    /// machine may stay silent until it gets an ARP or ND probe.
     fn look_for_causes(&mut self) {
         let now = clock::now();
         if self.services.paths.are_chains_due(&self.core, now) {
@@ -781,7 +794,8 @@ impl Driver {
 
     // Reloads.
 
-    /// Checks that the configuration can change now.
+    /// Fails while the daemon is stopping or a new daemon is starting, because the configuration
+    /// must not change then.
     fn check_can_change(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
             return Err(Failure::new(
@@ -802,7 +816,8 @@ impl Driver {
         RunningVoters::of(&self.node.config, &self.core, clock::now())
     }
 
-    /// Repeats a reload when the start of a new daemon is over. False if none is starting.
+    /// If a new daemon is starting, schedules a reload for the end of that attempt and returns
+    /// true.
     fn postpone_reload(&mut self) -> bool {
         self.upgrade
             .as_mut()
@@ -875,7 +890,8 @@ impl Driver {
         if config == self.node.config && short_digest == self.node.digest {
             return reloaded;
         }
-        // The node's address may have changed since the check, so its identity stays.
+        // Keep the running identity instead of the one in `valid`, because the node's address may
+        // have changed since the files were checked.
         let before = std::mem::replace(&mut self.node.config, config);
         self.node.digest = short_digest;
         let Self {
@@ -925,7 +941,8 @@ impl Driver {
                 _span: tracing::info_span!(parent: None, "node.stop"),
             });
         } else if error.is_some() {
-            // Only an operator can end the draining.
+            // A second `Input::Shutdown` cuts the draining short. An operator's second signal may
+            // do that, but an error may not.
             return;
         }
         self.handle(Input::Shutdown);

@@ -10,7 +10,8 @@ use chinthe_core::{Core, Override, OverrideTarget, Time};
 use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_wire::member_id;
 
-/// Checks a request. Returns its target, which is the leader for a VIP of a group.
+/// Checks that the names in an override request exist. Returns the override's target; for a VIP in
+/// a group that is the group's leader.
 pub(super) fn check(
     core: &Core,
     node: &Node,
@@ -33,7 +34,8 @@ pub(super) fn check(
     })
 }
 
-/// An override of this node that is later than all that the core has.
+/// Builds an override written by this node, with a timestamp that is later than those of all
+/// overrides in the core.
 pub(super) fn entry(
     core: &Core,
     node: &Node,
@@ -53,7 +55,8 @@ pub(super) fn entry(
     }
 }
 
-/// An override needs an existing target: it would have no effect because of a typing error.
+/// Refuses an override whose service, backend, VIP or node doesn't exist. Otherwise a typing error
+/// would be accepted and have no effect.
 fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(), OverrideRefused> {
     let Node {
         config, identity, ..

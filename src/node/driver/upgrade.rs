@@ -27,7 +27,7 @@ use chinthe_proxy::Forwarded;
 use chinthe_report::admin::Reloaded;
 use chinthe_report::telemetry::{Event, VERSION};
 
-/// The state of the old daemon.
+/// The state that the old daemon passes to the new one in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
@@ -38,7 +38,8 @@ struct State {
     report: SavedReport,
     /// The VIPs whose `notify` has to run again, each with the cause.
     owed_notify: BTreeMap<VipId, Cause>,
-    /// The changes that the new daemon brings, and the operator who has asked for them.
+    /// If a reload has caused the upgrade: the changed options, and who has requested the reload.
+    /// The new daemon logs both.
     reloaded: Option<(String, String)>,
     reload_again: bool,
 }
@@ -63,7 +64,8 @@ pub(super) fn start_attempt(driver: &mut Driver, reason: Reason) {
         }
     );
     if is_signal && driver.upgrade.is_some() {
-        // A signal to all processes arrives twice.
+        // This is no error: a signal that is sent to all processes arrives twice, once directly and
+        // once through the launcher.
         return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
     }
     let thread = driver.check_can_change().and_then(|()| {
@@ -115,8 +117,8 @@ fn start_thread(
     )
 }
 
-/// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing
-/// to other nodes.
+/// Passes the state to a new daemon once that is ready. Returns `Some` if the new daemon has
+/// accepted it; from then on this daemon must send nothing to other nodes.
 pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason)> {
     let mut attempt = driver.upgrade.take()?;
     match (hand_over(driver, &mut attempt), attempt.reason) {
@@ -128,7 +130,7 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason
         (Ok(true), Reason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
         (Ok(true), reason) => return Some((attempt.new?, reason)),
         (Err(refused), reason) => {
-            // Fails if the launcher is dead. Then this process dies, too.
+            // The kill fails only if the launcher is dead, and then this process dies too.
             let _ = driver.launcher.kill(Role::NewDaemon);
             report_refusal(driver, reason, refused);
         }
@@ -139,8 +141,8 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason
     None
 }
 
-/// True if the new daemon has accepted the state, or has passed its trial. False while the
-/// attempt continues.
+/// Offers the state to the new daemon when both daemons are ready. Returns true if the new daemon
+/// has accepted the state or has passed its trial, and false while the attempt continues.
 fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
     let Attempt {
         deadline,
@@ -171,7 +173,8 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
     } else {
         let report = driver.report.save(&driver.core);
         let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
-        // The offer has a time limit, which must not include the time for saving the events.
+        // Read the clock again. The offer's time limit must not include the time that saving the
+        // events took.
         let now = clock::now();
         let core = driver.core.save(now);
         driver.carry_out_outputs();
@@ -185,7 +188,8 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
             reloaded,
             reload_again,
         };
-        // The holds and the fence that `save` has renewed outlast the offer.
+        // `core.save` has renewed the holds and the fence. Limit the offer to half a hold, so that
+        // they can't expire while this daemon waits.
         return Ok(new
             .offer(&state, now, driver.core.timing().hold() / 2)
             .map_err(|error| failure(&error))?);
@@ -237,7 +241,7 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: Reason) -> 
             )
             .into()),
         };
-        // Fails if the client has closed its connection.
+        // The send fails only if the admin client has disconnected.
         let _ = answer.map(|answer| answer.send(outcome));
     }
     Replaced {
@@ -250,8 +254,8 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: Reason) -> 
 
 // In the new daemon.
 
-/// Waits for the state of the old daemon, and continues its work. Fails if the old daemon
-/// continues itself.
+/// Waits for the state of the old daemon, and continues its work. Fails if the old daemon has
+/// cancelled the upgrade and keeps running.
 pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Result<()> {
     let Inheritance {
         mut link,
@@ -294,7 +298,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
         .iter()
         .filter(|(listener, _)| listener.transport == Transport::Tcp);
     for socket in streams.flat_map(|(_, sockets)| sockets) {
-        // This also changes the length of an inherited queue.
+        // On an inherited socket that is listening already, `listen` applies the new backlog.
         if let Err(error) = socket.listen(driver.node.config.proxy.backlog.into()) {
             tracing::error!(%error, "a proxy worker can't listen");
         }
@@ -304,14 +308,15 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
         .apply(listeners, &driver.core, &driver.node, clock::now());
     let has_forwarder = driver.services.forwarding.status().is_some();
     if has_forwarder {
-        // Its rules stay until the new forwarder replaces them.
+        // The old forwarder's nftables rules stay in force until the new forwarder replaces them.
         driver.services.forwarding.inherit_sockets(&mut sockets);
         driver.launcher.kill(Role::Forwarder)?;
     }
     driver.launcher.upgrade()?;
     driver.launcher.keep_files(files);
     if has_forwarder {
-        // Only now, because the launcher's channel to a forwarder does not outlast its upgrade.
+        // Start the new forwarder only after the launcher's upgrade, which would close the
+        // launcher's channel to it.
         driver.update_services();
     }
     Event::NodeUpgraded {
@@ -331,7 +336,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     }
     driver.publish_snapshot();
     driver.admin.pause.send_replace(false);
-    // Fails if the old daemon was killed.
+    // The send fails only if the old daemon was killed.
     let _ = link.send(&Message::Running { has_forwarder });
     driver.services.old_daemons.add(link);
     while let Some(socket) = sockets.take(&Purpose::OldDaemon) {

@@ -5,15 +5,16 @@ use tokio::sync::oneshot;
 use chinthe_report::admin::EventLog;
 use chinthe_report::telemetry::{Record, log};
 
-/// The control loop's end.
+/// The control loop's handle for the log of recent events.
 pub(crate) struct EventHistory {
     pub(crate) log: EventLog,
     inherited: Option<oneshot::Sender<String>>,
 }
 
 impl EventHistory {
-    /// Also returns the task that stores the events: the inherited ones, then `own`. It begins
-    /// after [`inherit`](Self::inherit).
+    /// Returns the history and the task that fills it. The task waits for
+    /// [`inherit`](Self::inherit), stores the old daemon's events, and then stores those from
+    /// `own`.
     pub(crate) fn new(mut own: log::Events) -> (Self, impl Future<Output = ()>) {
         let log = EventLog::default();
         let (inherited, lines) = oneshot::channel();
@@ -35,7 +36,7 @@ impl EventHistory {
 
     /// Sets the events of the old daemon. Only the first call counts.
     pub(crate) fn inherit(&mut self, lines: String) {
-        // Fails if the background thread has ended.
+        // The send fails only if the background thread has ended.
         let _ = self.inherited.take().map(|inherited| inherited.send(lines));
     }
 }

@@ -26,7 +26,8 @@ struct CandidateView<'a> {
     address: IpAddr,
     silent_for: Duration,
     advertised: VipAdvertisement,
-    /// This node has the other one's priorities and checks.
+    /// Whether this node's configuration has the candidate's priority and checks, so that the parts
+    /// of its priority can be shown.
     is_comparable: bool,
 }
 
@@ -40,7 +41,7 @@ impl CandidateView<'_> {
     }
 }
 
-/// What the explanations follow from.
+/// The data from which `chinthe explain` derives why each node holds a VIP or doesn't.
 pub(super) struct Explainer<'a> {
     pub(super) core: &'a Core,
     pub(super) config: &'a Config,
@@ -120,7 +121,7 @@ impl Explainer<'_> {
             .any(|witness| witness == name)
     }
 
-    /// Whether a node needs a majority, and isn't among its own voters.
+    /// Whether the node `id` uses a majority quorum but is missing from its own list of voters.
     fn is_unlisted(&self, id: MemberId) -> bool {
         let voters = match self.core.members().get(id) {
             Some(member) => Some(member.voters()).filter(|voters| !voters.ids().is_empty()),
@@ -129,7 +130,7 @@ impl Explainer<'_> {
         voters.is_some_and(|voters| !voters.contains(id))
     }
 
-    /// The result of a tracked service or check on a node, if this node has one.
+    /// The result of a tracked service or check on the node `id`, as far as this node knows it.
     fn result(&self, tracked: Tracked, id: MemberId) -> Option<CheckResult> {
         let is_own = id == member_id(&self.identity.name);
         match tracked {
@@ -142,8 +143,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// Each tracked service and check with its result on a node and its contribution there. Empty
-    /// if that is unknown.
+    /// Each service and check that the VIP tracks, with its result on a candidate and its effect on
+    /// that candidate's priority. Empty for a witness, and for a node with another configuration.
     fn tracks<'a>(
         &self,
         vip: &'a config::Vip,
@@ -317,8 +318,8 @@ impl Explainer<'_> {
     }
 }
 
-/// `delay` is the rest of a delay of the failback. `best` is the eligible node with the highest
-/// priority.
+/// Puts the policy's `reason` for a candidate into words. `delay` is the remaining time of a
+/// failback delay. `best` is the name of the eligible node with the highest priority.
 fn reason_text(
     reason: Reason,
     delay: Duration,

@@ -25,22 +25,24 @@ use chinthe_wire::member_id;
 
 /// How long a new holder waits for its first client.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long connects to backends count as consequences of a takeover. Clients resend after 1 and
-/// 3 s.
+/// For this long after a takeover, the durations of backend connects are recorded as part of the
+/// failover. Clients retransmit their SYN after 1 and 3 s.
 const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 
 /// The takeovers of all VIPs, as this node sees them.
 pub(crate) struct FailoverReport {
     cluster: String,
-    /// See [`ClusterState::started`](crate::cluster::state::ClusterState::started).
+    /// When the cluster started, which is a part of each trace id. See
+    /// [`ClusterState::started`](crate::cluster::state::ClusterState::started).
     pub(crate) cluster_started: u64,
     node: Identity,
     vips: BTreeMap<VipId, Timeline>,
     /// `None` if no collector for traces is configured.
     tracing: Option<Tracing>,
-    /// Connects to backends after this node's latest takeover.
+    /// Measures the proxy's connects to backends after this node's latest takeover.
     connects: Option<ConnectsAfterTakeover>,
-    /// [`Core::vip_decisions`] when the holders were last compared.
+    /// The value of [`Core::vip_decisions`] when the holders were last compared. While it is
+    /// unchanged, no VIP has moved.
     reported_decisions: u64,
 }
 
@@ -48,17 +50,17 @@ pub(crate) struct FailoverReport {
 #[derive(Default)]
 struct Timeline {
     name: String,
-    /// When the state on this node last changed.
+    /// When the VIP's state on this node last changed.
     state_since: Timestamp,
     /// The holder that was last seen.
     holder: Option<MemberId>,
-    /// Since when no holder is seen.
+    /// Since when the VIP has had no holder. `None` while it has one.
     vacant_since: Option<Time>,
-    /// This node has the address, and has not announced it yet.
+    /// Set while this node has the address and has not announced it yet.
     acquired: Option<Acquired>,
     /// When the guard got the order to remove the address.
     release_ordered_at: Option<Time>,
-    /// This node has taken over, and no client has connected yet.
+    /// Set from this node's takeover until the first client connects.
     awaited_client: Option<AwaitedClient>,
 }
 
@@ -72,7 +74,7 @@ struct Acquired {
 struct AwaitedClient {
     term: u32,
     since: Time,
-    /// Connections that this node had accepted before.
+    /// How many connections this node had accepted at the takeover.
     connections: u64,
 }
 
@@ -82,7 +84,7 @@ struct ConnectsAfterTakeover {
     watch: ConnectWatch,
 }
 
-/// A new holder, as another node sees it.
+/// A change of a VIP's holder, as this node has seen it.
 #[derive(Debug, PartialEq, Eq)]
 struct Move {
     old_holder: Option<MemberId>,
@@ -98,7 +100,8 @@ impl Timeline {
         }
     }
 
-    /// A VIP without a holder has not moved yet: every takeover has such a moment.
+    /// Records the VIP's current holder. Returns a move if it differs from the last one. `None` as
+    /// the holder is no move, because the VIP is vacant for a moment in every takeover.
     fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<Move> {
         let Some(holder) = holder else {
             self.vacant_since.get_or_insert(now);
@@ -130,7 +133,7 @@ impl FailoverReport {
         }
     }
 
-    /// Continues with the VIPs of another configuration.
+    /// Adds and removes timelines to match the VIPs of a reloaded configuration.
     pub(crate) fn reload(&mut self, config: &Config) {
         let mut before = std::mem::take(&mut self.vips);
         for vip in &config.vips {
@@ -144,7 +147,8 @@ impl FailoverReport {
         }
     }
 
-    /// Continues after an old daemon, which has reported this holder.
+    /// Restores what the old daemon has reported about a VIP, so that an upgrade isn't logged as a
+    /// move.
     pub(crate) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.state_since = state_since;
@@ -202,7 +206,8 @@ impl FailoverReport {
         }
     }
 
-    /// This node has announced a VIP for the first time since it acquired the VIP.
+    /// Reports a takeover to the log, the metrics and the traces. Call this when the guard has sent
+    /// the first announcement of a newly acquired VIP.
     pub(crate) fn complete_takeover(
         &mut self,
         vip: VipId,

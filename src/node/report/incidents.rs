@@ -1,4 +1,4 @@
-//! What has gone wrong lately, as far as no other part of the node stores it.
+//! Recent faults that the status reports as problems, and that no other part of the node stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,49 +9,54 @@ use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
 
-/// An incident without an end counts for this long after it was last seen.
+/// An incident whose end can't be observed is reported for this long after it was last seen.
 pub(super) const RECENT: Duration = Duration::from_secs(10);
-/// A closed client counts for a shorter time: the last ones are closed some seconds after the
-/// repair.
+/// How long the status reports that a service has closed a client for lack of a backend. This is
+/// shorter than `RECENT`, because waiting clients are still closed some seconds after the repair.
 const TURNED_AWAY: Duration = Duration::from_secs(5);
-/// How long the proxy can need to learn that a backend is up, and to report the clients that it has
-/// closed until then.
+/// For this long after a backend has come up, closed clients are not counted as a problem. The
+/// proxy needs that time to get the new pool and to report the clients that it closed before.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
-/// Dropped packets count for this long unless later ones leave, because the clients of stalled
-/// connections repeat them less and less often.
+/// How long the status reports that the firewall drops packets for an old holder, unless later
+/// packets pass. It is long because the clients of stalled connections retransmit less and less
+/// often.
 const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
-/// A long stall counts for this long, so that an operator sees it.
+/// How long the status reports a long pause of the control loop, so that an operator sees it.
 const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
-/// The time between two questions for other machines that use a VIP of this node.
+/// The interval of the ARP or ND probes with which a holder looks for other machines that use its
+/// VIPs.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer is refused only if its messages arrive for this long. A single datagram proves little.
+/// A peer's refused messages become a problem only if they keep arriving for this long. A single
+/// datagram proves little.
 const REPEATED: Duration = Duration::from_secs(2);
-/// Addresses whose messages are refused. Any machine can send from any address.
+/// The maximum number of source addresses whose refused messages are tracked. It needs a limit
+/// because source addresses can be forged.
 const MAX_REFUSED: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Incidents {
     refused: BTreeMap<IpAddr, Refused>,
-    /// For each service that has reached a limit of connections: the source of most of them, if
-    /// there was one.
+    /// For each service that has reached a connection limit: the client address that had most of
+    /// the connections, if there was one.
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
     /// When a client's connection to each backend last failed.
     failed_connects: BTreeMap<BackendId, Time>,
-    /// When a backend of each service last became up.
+    /// When a backend of each service last went from down to up.
     risen: BTreeMap<ServiceId, Time>,
-    /// The last machine outside the cluster that has answered for each VIP.
+    /// For each VIP, the last machine outside the cluster that has answered ARP or ND for it, and
+    /// when.
     foreign_hosts: BTreeMap<VipId, (Mac, Time)>,
-    /// When a member last advertised each link-layer address.
+    /// When a member last advertised each MAC address.
     member_macs: BTreeMap<Mac, Time>,
-    /// When this node last asked for other machines with each VIP that it holds.
+    /// When this node last probed for other machines that use each VIP that it holds.
     probed: BTreeMap<VipId, Time>,
-    /// When file descriptors or memory were last missing for a check.
+    /// When a check last failed for lack of file descriptors or memory.
     out_of_resources: Option<Time>,
-    /// When the firewall last dropped packets for an old holder.
+    /// When the firewall last dropped packets that this node passes on to a VIP's old holder.
     pub(crate) copies_dropped_at: Option<Time>,
-    /// When the control loop was last late by a considerable part of `hang_timeout`.
+    /// When the control loop was last late by more than a quarter of `hang_timeout`.
     late_at: Option<Time>,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
@@ -158,12 +163,14 @@ impl Incidents {
         self.main_sources.insert(service, source);
     }
 
-    /// The source of most connections when the service last reached a limit.
+    /// The client address that had most of the connections when the service last reached a
+    /// connection limit.
     pub(crate) fn main_source(&self, service: ServiceId) -> Option<Source> {
         self.main_sources.get(&service).copied().flatten()
     }
 
-    /// Records a datagram that was refused. Only reasons that an operator can remove count.
+    /// Records a refused datagram, if the reason is one that an operator can fix, such as another
+    /// secret or cluster name.
     pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
         if !matches!(
             reject,
@@ -210,12 +217,13 @@ impl Incidents {
 
     pub(crate) fn foreign_host(&self, vip: VipId, now: Time) -> Option<Mac> {
         let (mac, at) = self.foreign_hosts.get(&vip)?;
-        // While this node holds the VIP, the answer counts until the next question.
+        // While this node holds the VIP, the foreign machine is reported until it fails to answer a
+        // probe.
         (now.since(*at) < RECENT || self.probed.contains_key(&vip)).then_some(*mac)
     }
 
-    /// Chooses the VIP for which this node asks for other machines now: one of those that it holds,
-    /// once per second.
+    /// Chooses the VIP to probe now for other machines that use its address. One probe is sent per
+    /// second, and the `held` VIPs take turns.
     pub(crate) fn next_probe(
         &mut self,
         held: impl Iterator<Item = VipId>,

@@ -58,7 +58,7 @@ pub(crate) struct Reporter {
     pub(crate) started_at: Time,
 }
 
-/// See [`Reporter::save`].
+/// The reporter's state that a new daemon inherits in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedReport {
@@ -88,7 +88,7 @@ impl Reporter {
         })
     }
 
-    /// What the reporter of a new daemon inherits.
+    /// Saves the state that the reporter of a new daemon inherits.
     pub(crate) fn save(&self, core: &Core) -> SavedReport {
         let vips = core.vips().iter().map(VipInstance::id);
         SavedReport {
@@ -100,7 +100,7 @@ impl Reporter {
         }
     }
 
-    /// Continues after an old daemon, whose state the core has already.
+    /// Restores the reporter's state after an upgrade. The core must have been restored first.
     pub(crate) fn restore(&mut self, saved: SavedReport, core: &Core, now: Time) {
         self.started_at = saved.started_at;
         self.events.inherit(saved.events);
@@ -146,7 +146,8 @@ impl Reporter {
         is_stopping: bool,
     ) {
         let now = clock::now();
-        // A node that is alone gets no gossip.
+        // Copy the cluster's start time here too, because a node without peers never receives a
+        // gossip update.
         self.failovers.cluster_started = cluster.started;
         let advertised = core
             .members()
@@ -210,7 +211,8 @@ impl Reporter {
         }
     }
 
-    /// `failed` counts the IPv4 and the IPv6 addresses that could not be announced.
+    /// Counts a VIP's gratuitous ARP and neighbour advertisements in the metrics. `failed` is the
+    /// number of IPv4 and of IPv6 addresses that could not be announced.
     pub(crate) fn count_announcement(&self, vip: &Vip, failed: [u32; 2]) {
         let addresses = &vip.addresses;
         let ipv6 = addresses
@@ -254,8 +256,8 @@ impl Reporter {
             .peer_messages_rejected
             .with(labels)
             .inc();
-        // These are normal: the first datagram of a new peer is unproven, and a reboot or reordered
-        // packets look like a replay.
+        // Don't log rejections that occur in normal operation: the first datagram of a new peer is
+        // unproven, and a reboot or reordered packets look like a replay.
         if matches!(reason, seal::Reject::Unproven | seal::Reject::Replayed) {
             return;
         }
@@ -314,8 +316,8 @@ impl Reporter {
         }
     }
 
-    /// Measures how long an override of another node took to arrive. A starting node receives old
-    /// ones.
+    /// Measures how long an override from another node took to arrive. Skipped while this node
+    /// starts, because it then receives old overrides.
     pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
         if entry.stamp.writer != member_id(&node.identity.name) && core.is_ready() {
             let age = wall_clock().saturating_sub(entry.stamp.milliseconds);
@@ -332,8 +334,9 @@ impl Reporter {
             return;
         };
         let (source, by) = match by {
-            // A reload has removed the VIP from that member's configuration, and its guard is about
-            // to remove the address.
+            // A MAC address that a member has advertised lately is no conflict. A reload has
+            // removed the VIP from that member's configuration, and its guard is about to remove
+            // the address.
             Claimant::Address(mac)
                 if state != VipState::Active && self.incidents.was_member_mac(mac) =>
             {
@@ -374,7 +377,8 @@ impl Reporter {
     /// Reports backends that did not accept a connection, and clients that were not served.
     pub(crate) fn handle_proxy_report(&mut self, report: ProxyReport, core: &Core) {
         match report {
-            // That says nothing about the backend. The health checks notice if it lasts.
+            // A missing route is a fault of this node, not of the backend. If it lasts, the health
+            // checks report it.
             ProxyReport::ConnectFailed {
                 reason: ConnectFailure::NoRoute,
                 ..
@@ -405,7 +409,8 @@ impl Reporter {
                 self.report_connect_failure(backend, "overdue", core);
             }
             ProxyReport::NoBackend { service } => {
-                // Otherwise the health checks show the reason, for as long as it lasts.
+                // Record the incident only if a backend passes its health checks. Otherwise the
+                // failing checks are already reported as the problem.
                 let passes = |backend: &Backend| {
                     backend.admin() == AdminState::Ready
                         && backend.verdict() == Verdict::Up
@@ -483,7 +488,7 @@ impl Reporter {
     }
 }
 
-/// The metrics count a guard's messages with those of its daemon.
+/// The `channel` label of a peer message. Messages from a guard count as advertisements.
 fn metric_label(channel: seal::Channel) -> &'static str {
     if channel == seal::Channel::Guard {
         seal::Channel::Advertisement.as_str()

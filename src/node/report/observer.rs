@@ -24,14 +24,15 @@ use chinthe_report::status::{Problem, ProblemKind, ProblemText, Status, Summary}
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// The control loop copies its state every 1.1 s or more often. It hangs if the latest one is older
-/// than this.
+/// A snapshot that is older than this means that the control loop hangs. A running loop publishes
+/// one every 1.1 s or more often.
 const MAX_AGE: Duration = Duration::from_millis(1800);
 
-/// Builds the status. The control loop never takes its lock.
+/// Builds the status from the driver's snapshots, on the background thread. The control loop never
+/// takes the lock of `history`.
 pub(crate) struct Observer {
     snapshots: Snapshots,
-    /// The proxy may end before the background thread.
+    /// A weak reference, because the proxy may end before the background thread.
     pub(crate) proxy: Weak<Proxy>,
     history: Mutex<History>,
 }
@@ -41,7 +42,8 @@ pub(crate) struct Observer {
 struct History {
     traffic: TrafficWatch,
     problems: ProblemWatch,
-    /// The node has run long enough to tell whether all is well.
+    /// The node has run long enough to judge the cluster's health. Until then the status reports
+    /// that the node is starting.
     knows_cluster: bool,
 }
 
@@ -54,7 +56,7 @@ impl Observer {
         }
     }
 
-    /// `None` only before the admin server accepts clients.
+    /// The driver's latest snapshot. `None` only before the admin server accepts clients.
     pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
         self.snapshots.borrow().clone()
     }
@@ -146,7 +148,8 @@ type Messages = BTreeMap<(ProblemKind, String), String>;
 /// Logs each problem that has begun since `before` with its hint, and each one that has ended.
 /// Returns the present ones.
 fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
-    // The log has an event for the beginning and for the end of these kinds.
+    // Problems of these kinds are not logged here, because their beginning and end have log events
+    // of their own.
     let has_events = |kind| {
         matches!(
             kind,

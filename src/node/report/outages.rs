@@ -1,4 +1,5 @@
-//! The verdict on each service, from the holders of its VIPs and the problems of all nodes.
+//! Whether a service has an outage, derived from the holders of its VIPs and the problems of all
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,8 @@ pub(super) fn of_service(
         .map(|vip| &vip.name)
         .collect();
     let vips: Vec<_> = vips.iter().filter(|vip| used.contains(&vip.name)).collect();
-    // A problem of a node without clients costs only redundancy. Without a VIP, each node has its own.
+    // A problem is an outage only on a node that gets the service's clients; elsewhere it costs
+    // only redundancy. If the service listens at no VIP, every node gets clients.
     let gets_clients =
         |node: &str| vips.is_empty() || vips.iter().any(|vip| vip.share_of(node) > 0.0);
 
@@ -36,7 +38,7 @@ pub(super) fn of_service(
     if vips.iter().any(|vip| is_vacant(vip)) {
         outages.insert(Outage::NoHolder);
     }
-    // For each VIP and port, the nodes whose checks fail there.
+    // The nodes whose path checks fail, grouped by the VIP, its holder and the checked address.
     let mut failing = BTreeMap::<_, BTreeSet<_>>::new();
     for &(node, problem) in problems {
         match problem {

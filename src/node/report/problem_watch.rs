@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use chinthe_core::Time;
 use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText};
 
-/// The problems that this node sees, by their kinds and subjects, each with the time since when.
+/// The time since when this node has seen each of its current problems, by the problem's kind and
+/// subject.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, String), Time>);
 
 impl ProblemWatch {
-    /// Takes the problems of this moment, and returns those that have lasted for their kind's
-    /// delay. A node that has just started reports only that, and the listeners without which its
-    /// start can't end.
+    /// Takes the problems that were `found` now, and returns those that have lasted for their
+    /// kind's delay. While the node is starting, it reports only that and missing listeners, which
+    /// keep the start from finishing.
     pub(crate) fn update(&mut self, mut found: Vec<Problem>, now: Time) -> Vec<Problem> {
         let is_starting = found.contains(&Problem::NodeStarting {});
         let before = std::mem::take(&mut self.0);
@@ -42,12 +43,14 @@ pub(crate) fn merge(node: &str, own: &[Problem], others: &[(&str, &Problem)]) ->
         .iter()
         .map(|problem| (node, problem))
         .chain(others.iter().copied());
-    // Each group has its place in the list, and the problem as each node sees it.
+    // Group equal problems. Each group stores its first position in the list, and the problem as
+    // each node reports it.
     let mut groups = BTreeMap::<Problem, (usize, BTreeMap<&str, &Problem>)>::new();
     for (place, (seen_by, problem)) in all.enumerate() {
         let mut key = problem.clone();
         if let Problem::ServiceWithoutBackend { backends, .. } = &mut key {
-            // The reasons differ while the nodes' health checks fail one after the other.
+            // Group this problem without the reasons of the backends. They differ between nodes for
+            // a while, because the nodes' health checks don't fail at the same moment.
             *backends = Excerpt::default();
         }
         let (_, by_node) = groups.entry(key).or_insert((place, BTreeMap::new()));
@@ -60,7 +63,8 @@ pub(crate) fn merge(node: &str, own: &[Problem], others: &[(&str, &Problem)]) ->
         Some(by_node.values().next()?.describe_shared(nodes, node))
     };
     let mut problems: Vec<ProblemText> = groups.into_iter().filter_map(describe).collect();
-    // A node is silent or missing if its messages are refused.
+    // A peer whose messages are refused also looks lost or missing. Report only the refusal, which
+    // is the cause.
     let refused = problems
         .iter()
         .filter(|problem| problem.kind == ProblemKind::PeerRefused);

@@ -19,14 +19,15 @@ use chinthe_wire::member_id;
 /// holder.
 const START_TIME: Duration = Duration::from_secs(10);
 
-/// The time from the start of a node to its first status, at most.
+/// Added to the delay of a problem, for the time between the start of a node and its first status.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// A member that has received no advertisement of this node for this many intervals doesn't receive
-/// its messages.
+/// One-way traffic is reported if a member has received no advertisement from this node for this
+/// many intervals.
 const DEAF_INTERVALS: u32 = 10;
 
-/// Whether the node has run for long enough to tell whether all is well.
+/// Whether the node has run long enough to judge the cluster's health. Until then the status says
+/// that the node is starting.
 pub(crate) fn knows_cluster(snapshot: &Snapshot) -> bool {
     let Snapshot { core, now, .. } = snapshot;
     let since_start = now.since(snapshot.started_at);
@@ -145,7 +146,8 @@ impl Search<'_> {
                     self.found.push(Problem::MemberLost { member: member() });
                 }
                 MemberState::Dead | MemberState::Left => {}
-                // A few lost packets make a member suspect.
+                // A suspect member is treated like a live one, because a few lost packets are
+                // enough to make it suspect.
                 MemberState::Alive | MemberState::Suspect => {
                     let address = other.address();
                     let configured = node
@@ -185,8 +187,9 @@ impl Search<'_> {
         }
     }
 
-    /// Finds the names in options that no node has, each with the first such option. Such a name is
-    /// probably meant for a member that the option doesn't name, unless a node is missing.
+    /// Finds node names in per-node options, such as `priority`, that no node has. If the option
+    /// also omits a member, the name is probably a typing error. Nothing is reported while a node
+    /// is missing, because the name may be that node's.
     fn in_options(&mut self) {
         let Snapshot { core, node, .. } = self.snapshot;
         let cluster = &node.config.cluster;
@@ -449,15 +452,17 @@ impl Search<'_> {
             return;
         }
 
-        // With the default options, a backend on a dead machine is down only after 8 s. If it is the last one,
-        // its clients can't wait for that.
+        // A backend whose last checks have failed doesn't count as serving, even if it is not down
+        // yet. With the default options a backend on a dead machine is down only after 8 s, which
+        // is too late to report that a service has no backend.
         let is_served = service.backends().iter().any(|backend| {
             (backend.is_usable() || !backend.last_resorts().is_empty())
                 && backend.weight() > 0
                 && !backend.last_checks_failed()
         });
-        // The backends that a reload has added may have no result yet, which is no fault. Backends
-        // can also pass their checks and refuse clients: only the proxy's reports show that.
+        // Report a service without a serving backend only once it has a health result: backends
+        // that a reload has added may not have been checked yet. Also report it if the proxy turns
+        // clients away, which happens when backends pass their checks but refuse connections.
         if !is_served && service.is_healthy().is_some()
             || incidents.turns_clients_away(service.id(), *now)
         {
@@ -494,7 +499,8 @@ impl Search<'_> {
         self.in_replies(service);
     }
 
-    /// Finds the silent backends of a service, and whether it has others.
+    /// Reports each backend that leaves connections without a reply, and the service too if all its
+    /// backends in use do that.
     fn in_replies(&mut self, service: &Service) {
         let is_silent = |backend: &&Backend| self.traffic.is_silent(backend.id());
         let silent: Vec<_> = service.backends().iter().filter(is_silent).collect();
@@ -522,7 +528,8 @@ impl Search<'_> {
         }
     }
 
-    /// Returns whether the backend is meant to be up on one node only, and that is another one.
+    /// Reports a backend that is down. Returns true instead if its check is meant to pass on only
+    /// one node (`passes_on`), and passes on another one.
     fn in_backend(
         &mut self,
         service: &Service,
@@ -600,7 +607,8 @@ impl Search<'_> {
     }
 }
 
-/// Whether all VIPs track a failing check with `reverse`, or its number only changes priorities.
+/// Whether a failing check is no problem: each VIP that tracks it does so with `reverse`, or the
+/// check's number changes only priorities and makes no node ineligible.
 fn is_harmless(config: &Config, check: CheckId, result: CheckResult) -> bool {
     let tracks = config.vips.iter().flat_map(|vip| &vip.track);
     let mut tracks = tracks

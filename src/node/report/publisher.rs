@@ -10,8 +10,8 @@ use crate::report::snapshot::Snapshot;
 use chinthe_core::{Core, Incarnation, MemberId, MemberState, Time};
 use chinthe_report::telemetry::{Event, Metrics};
 
-/// The latest snapshot is never older. So its age shows a control loop that hangs, and problems
-/// reach the log without a request.
+/// A new snapshot is published at least this often, even without a request. So an old snapshot
+/// shows that the control loop hangs, and problems reach the log on their own.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The latest snapshot; `None` before the first one.
@@ -22,12 +22,14 @@ pub(crate) type Snapshots = watch::Receiver<Option<Arc<Snapshot>>>;
 pub(crate) struct StatusPublisher {
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
     published_at: Time,
-    /// Set if a snapshot is due at once, with the requests that wait for it.
+    /// `Some` if a snapshot is due at once, with the reply channels of the admin requests that wait
+    /// for it.
     requests: Option<Vec<oneshot::Sender<()>>>,
     was_ready: bool,
     /// The last state of every member that this node has ever seen, by name.
     members: BTreeMap<String, MemberState>,
-    /// The daemon that each member had when it was last seen.
+    /// Each member's incarnation when it was last seen. A change means that the member has
+    /// restarted.
     incarnations: BTreeMap<MemberId, Incarnation>,
 }
 
@@ -36,15 +38,16 @@ impl StatusPublisher {
         self.snapshots.subscribe()
     }
 
-    /// Records the members that an old daemon has reported already.
+    /// After an upgrade, records the members as already logged, so that they don't appear to join
+    /// again.
     pub(crate) fn restore_members(&mut self, core: &Core, now: Time) {
         let members = core.members().iter();
         self.members
             .extend(members.map(|(_, member)| (member.name().to_owned(), member.state(now))));
     }
 
-    /// Makes a snapshot due: for a request of a client, or after an event that systemd and the
-    /// other nodes should learn of soon.
+    /// Requests a snapshot at the end of this round: for an admin client, or after an event that
+    /// systemd and the other nodes should learn of soon.
     pub(crate) fn request(&mut self, answer: Option<oneshot::Sender<()>>) {
         self.requests.get_or_insert_default().extend(answer);
     }
@@ -61,12 +64,13 @@ impl StatusPublisher {
         self.published_at = snapshot.now;
         self.snapshots.send_replace(Some(Arc::new(snapshot)));
         for answer in self.requests.take().into_iter().flatten() {
-            // Fails if the client has closed its connection.
+            // The send fails only if the admin client has disconnected.
             let _ = answer.send(());
         }
     }
 
-    /// A stopping node has reported the stop instead.
+    /// Logs when the node becomes ready or not ready. A stopping node doesn't log "not ready",
+    /// because it has logged the stop.
     pub(crate) fn report_readiness(&mut self, core: &Core, node: &str, is_stopping: bool) {
         let is_ready = core.is_ready() && !core.waits_to_vote();
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
@@ -103,7 +107,8 @@ impl StatusPublisher {
                     address,
                     state: state.as_str(),
                 },
-                // Only the end of a suspicion is reported.
+                // A suspect member is not logged, nor is its recovery. The log shows only if it
+                // turns out to be dead or to have left.
                 (_, MemberState::Suspect)
                 | (Some(MemberState::Suspect | MemberState::Alive), MemberState::Alive) => {
                     continue;

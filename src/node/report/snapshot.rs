@@ -24,21 +24,22 @@ use chinthe_report::status::{self, Fence, Peer, Problem, ProblemText, Status, Su
 use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
 use chinthe_wire::{member_id, vip_id};
 
-/// What the driver publishes. It shares the configuration and the backends with the driver, so the
-/// copy takes little time.
+/// A copy of the driver's state, from which other threads build the status. It shares the
+/// configuration and the backends with the driver, so copying takes little time.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     pub(crate) core: Core,
     pub(crate) node: Node,
     pub(crate) cluster: ClusterState,
     pub(crate) incidents: Incidents,
-    /// The counters for this configuration: a reload replaces them.
+    /// The metrics that belong to this snapshot's configuration. A reload creates new ones.
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) vips: BTreeMap<VipId, VipFacts>,
-    /// The problems that the guard, the services and `notify` have returned.
+    /// The problems that the guard's supervisor, the services and the `notify` commands have
+    /// reported.
     pub(crate) problems: Vec<Problem>,
     pub(crate) forwarding: Option<status::Forwarding>,
-    /// Why there is no fence.
+    /// Why the guard could not install the fence. `None` if it works.
     pub(crate) fence_missing: Option<String>,
     pub(crate) secret_ids: Vec<u32>,
     pub(crate) started_at: Time,
@@ -47,21 +48,22 @@ pub(crate) struct Snapshot {
     pub(crate) now: Time,
 }
 
-/// What the core doesn't store of a VIP.
+/// The facts about a VIP that the status shows and the core doesn't store.
 #[derive(Debug)]
 pub(crate) struct VipFacts {
-    /// When the state on this node last changed.
+    /// When the VIP's state on this node last changed.
     pub(crate) since: Timestamp,
-    /// The kernel has the addresses.
+    /// The kernel has the VIP's addresses.
     pub(crate) is_present: bool,
     /// This node has a route to the VIP's subnet.
     pub(crate) knows_subnet: bool,
-    /// The address, with its interface, that another program adds to this machine.
+    /// An address of the VIP, with its interface, that another program has added on this machine.
     pub(crate) foreign_address: Option<String>,
 }
 
 impl Snapshot {
-    /// The status with the proxy's `counters`, and the problems that this node has found in this snapshot.
+    /// Builds the status from this snapshot, the proxy's `counters`, and the problems that this
+    /// node has found (`own`).
     pub(crate) fn status(&self, counters: &Counters, own: &[Problem], now: Time) -> Status {
         let config = &self.node.config;
         let cluster = &config.cluster;
@@ -174,7 +176,7 @@ impl Snapshot {
             .missing(&self.core, &self.node.config, &self.node.identity)
     }
 
-    /// Whether an operator has removed a member from the configuration after its end.
+    /// Whether a member was removed from the configuration, and has not been alive since.
     pub(super) fn is_removed(&self, member: &Member) -> bool {
         self.cluster
             .expected_nodes
@@ -182,14 +184,15 @@ impl Snapshot {
             .is_removed(member.address())
     }
 
-    /// The nodes that should run. The scrape targets have those that the core has forgotten since
-    /// their death.
+    /// Each node that should be running, by name, and whether it is. Dead nodes that the core has
+    /// forgotten are taken from the scrape targets.
     fn nodes_up(&self) -> BTreeMap<String, bool> {
         let own = &self.node.identity.name;
         let members = self.core.members();
         let targets = self.cluster.scrape_targets(&self.node).into_keys();
         let mut nodes: BTreeMap<_, _> = targets.map(|name| (name, false)).collect();
-        // A seed has no node's name, so it may be one of the targets.
+        // A missing seed is known only by its address or host name, so it may be the same node as a
+        // dead scrape target. Don't count that node twice.
         let has_dead_target = nodes
             .keys()
             .any(|name| name != own && members.get(member_id(name)).is_none());
@@ -212,8 +215,8 @@ impl Snapshot {
         nodes
     }
 
-    /// The configuration's nodes that have stopped in an orderly way, or that a reload has added and
-    /// that have not run yet.
+    /// The configured nodes that have shut down cleanly, or that a reload has added and that have
+    /// not run yet.
     fn stopped_nodes(&self, nodes_up: &BTreeMap<String, bool>) -> BTreeSet<String> {
         let expected = &self.cluster.expected_nodes;
         let missing = self.missing_nodes().into_iter();
@@ -223,7 +226,8 @@ impl Snapshot {
     }
 
     /// Whether an override differs from the default, and applies to something in the configuration.
-    /// A later one for one service can replace one for all services, and the other way round.
+    /// A backend's override for one service and its override for all services replace each other:
+    /// only the later one has an effect.
     fn has_effect(&self, entry: &OverrideEntry) -> bool {
         let applies_in = |service: &config::Service, backend: &str| {
             let (state, weight) = self
@@ -356,7 +360,8 @@ impl Snapshot {
             Some(prefix) => format!("{}/{prefix}", address.ip),
             None => address.ip.to_string(),
         };
-        // The addresses of a VIP are requested together, so one of them stands for all.
+        // Votes are requested for all addresses of a VIP together, so the grants of the first
+        // address stand for all.
         let first = election.addresses().first().copied();
         let grants = core.quorum().zip(first).map(|(quorum, first)| {
             let granted_by: BTreeSet<String> = quorum
@@ -376,7 +381,7 @@ impl Snapshot {
             Some((member.name().to_owned(), until.since(now).as_secs() + 1))
         });
         let holder = core.holder(election.id(), now);
-        // Each node derives the same trace from the term.
+        // The trace id is derived from the VIP's term, so every node shows the same one.
         let trace = holder.map(|_| {
             FailoverTrace::of(
                 &self.node.config.cluster.name,
@@ -428,7 +433,8 @@ impl Snapshot {
         })
     }
 
-    /// The VIPs of a group have one result together.
+    /// Each node's verdict from its path checks of a VIP, by node name. The VIPs of a group share
+    /// the results of their leader.
     fn path_checks(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
         let core = &self.core;
         let identity = &self.node.identity;
@@ -456,8 +462,8 @@ impl Snapshot {
             };
             let weight = match self.core.contribution(vip.id, track.what) {
                 Some(Contribution::Points(points)) => points,
-                // Without a weight, a failure excludes the node from the election, as in
-                // keepalived.
+                // A track with weight 0 adds no points. Its failure excludes the node from the
+                // election instead, as in keepalived.
                 Some(Contribution::Ineligible) | None => 0,
             };
             status::Track {
@@ -644,7 +650,8 @@ fn endpoints(backend: &Backend) -> Vec<status::Endpoint> {
     endpoints.collect()
 }
 
-/// The reply of a backend that is down only because it has another role than its check asks for.
+/// The check failure of a backend that is down only because it has another role than its check
+/// tests for, such as a database replica in a service for the primary.
 pub(super) fn other_role<'a>(
     configured: &config::Backend,
     backend: &'a Backend,

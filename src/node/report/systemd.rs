@@ -1,4 +1,4 @@
-//! Reports to systemd: the end of the start, the status line, and the signs of life for its
+//! Reports to systemd: the end of the start, the status line, and the keep-alive messages for its
 //! watchdog. See `sd_notify(3)`.
 //!
 //! A thread sends them, because the socket blocks while systemd is busy. It sends only after a tick
@@ -16,12 +16,13 @@ use tokio::sync::watch;
 use chinthe_core::Time;
 use chinthe_report::status::{ProblemKind, Summary, text};
 
-/// How soon the status line follows a change.
+/// How often the control loop signals the `systemd` thread. The status line follows a change within
+/// this time.
 const TICK: Duration = Duration::from_millis(200);
-/// The time between two reports if nothing changes, and the watchdog needs no more.
+/// The longest time between two reports to systemd. A short `WatchdogSec` shortens it.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
-/// The control loop's side of the reports.
+/// The control loop's handle for the thread that reports to systemd.
 pub(crate) struct Systemd {
     /// Each tick carries whether the node is stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
@@ -46,12 +47,13 @@ impl Systemd {
         })
     }
 
-    /// Shows that the control loop runs. Never blocks.
+    /// Signals to the `systemd` thread that the control loop is running. Never blocks.
     pub(crate) fn tick(&mut self, is_stopping: bool, now: Time) {
         if let Some(ticks) = &self.ticks
             && (now >= self.tick_at || is_stopping != self.was_stopping)
         {
-            // Fails while the thread waits for systemd.
+            // The send fails while the thread is blocked on systemd's socket. The next tick makes
+            // up for it.
             let _ = ticks.try_send(is_stopping);
             self.tick_at = now + TICK;
             self.was_stopping = is_stopping;
@@ -60,7 +62,8 @@ impl Systemd {
 }
 
 fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
-    // `sd_notify::watchdog_enabled` answers only in the main process, which is the launcher.
+    // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
+    // process, which is the launcher.
     let watchdog = env::var("WATCHDOG_USEC")
         .ok()
         .and_then(|text| text.parse().ok())
@@ -72,7 +75,8 @@ fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
     for is_stopping in ticks {
         let status = summaries.borrow();
         let (line, fields): (String, &[NotifyState<'_>]) = if is_stopping {
-            // The last steps of a stop run without the control loop. `TimeoutStopSec` limits them.
+            // Switch the watchdog off, because the last steps of a stop run without the control
+            // loop. `TimeoutStopSec` limits them instead.
             (
                 "stopping".into(),
                 &[

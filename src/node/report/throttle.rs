@@ -8,12 +8,14 @@ use chinthe_core::Time;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// A kind of log line. The words come from this program, so their number is limited.
+/// The key by which log lines are rate-limited. It consists of static strings, so the number of
+/// keys is bounded.
 type Kind = (&'static str, &'static str);
 
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// When the last line was written, and how many have been suppressed since.
+    /// For each kind of log line: when the last one was written, and how many have been suppressed
+    /// since.
     last: BTreeMap<Kind, (Time, u64)>,
 }
 

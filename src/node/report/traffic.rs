@@ -11,21 +11,22 @@ use chinthe_wire::member_id;
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
-/// The shortest time from the end of the first of these connections to the end of the last one. A
-/// single burst, such as that of a port scanner, is shorter.
+/// To make a backend silent, its unanswered connections must be spread over at least this time.
+/// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
 
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficWatch {
-    /// When each backend has lately had as many connections as it may have.
+    /// When each backend was last seen at its `max_connections`. Old entries are removed.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
-    /// When file descriptors or memory were last missing.
+    /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
-    /// Only for backends that have left a connection without a reply.
+    /// The tracking of unanswered connections, for each backend that has ever left one without a
+    /// reply.
     silences: BTreeMap<BackendId, Silence>,
-    /// The VIPs whose clients this node got at the last update.
+    /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
 }
 
@@ -60,8 +61,8 @@ impl TrafficWatch {
         }
     }
 
-    /// Ends the rows that no reply could end any more: those of backends that get no clients, and all
-    /// of them when a VIP has left this node.
+    /// Resets the count of unanswered connections where no reply could reset it any more: for
+    /// backends that get no clients, and for all backends when a VIP has left this node.
     pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config, node: &str) {
         let me = member_id(node);
         let vips = core.vips().iter();
@@ -103,7 +104,7 @@ impl TrafficWatch {
     }
 }
 
-/// The counters of a backend at the last update, and what their changes have shown.
+/// A backend's counters at the last update, and its current streak of unanswered connections.
 #[derive(Debug, Default)]
 struct Silence {
     bytes_sent: u64,
@@ -111,7 +112,7 @@ struct Silence {
     row: Option<Row>,
 }
 
-/// The connections that have ended without a reply since the backend's last byte.
+/// A streak of connections that have ended without a reply since the backend last sent a byte.
 #[derive(Debug, Clone, Copy)]
 struct Row {
     connections: u64,
@@ -123,7 +124,9 @@ impl Silence {
     fn update(&mut self, counted: &BackendCounters, now: Time) {
         let connections = counted.unanswered.saturating_sub(self.unanswered);
         if counted.bytes.sent != self.bytes_sent {
-            // The counters don't tell which came first, so the byte counts as the later one.
+            // The backend has sent data, which ends its streak of unanswered connections. If some
+            // also ended unanswered since the last update, the order is unknown, and the data
+            // counts as later.
             self.row = None;
         } else if connections > 0 {
             let row = self.row.get_or_insert(Row {

@@ -20,7 +20,8 @@ use chinthe_report::telemetry::log::LineWriter;
 use chinthe_report::telemetry::milliseconds;
 use chinthe_report::telemetry::syslog::Syslog;
 
-/// About 2 MB. Enough for a pause of the writer at 50,000 connections per second.
+/// The number of records in the queue of the connection log, about 2 MB. It bridges a pause of the
+/// writer thread at 50,000 connections per second.
 const QUEUE: usize = 8192;
 
 /// The writer wakes up at most this often, so that a wake-up serves many records.
@@ -29,16 +30,17 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// How long a stop waits for the last lines. Standard error may be blocked.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// The queue and the thread. Dropping it writes the records that are left.
+/// The queue of the connection log, and the thread that writes it. Dropping this writes the
+/// remaining records.
 #[derive(Debug)]
 pub(crate) struct ConnectionWriter {
-    /// `None` only while it is dropped.
+    /// The sending end of the queue. `None` only during `drop`, which closes it to end the thread.
     records: Option<SyncSender<Box<ConnectionRecord>>>,
     missing: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Starts the thread.
+/// Starts the thread that writes the connection log.
 pub(crate) fn start(
     syslog: Option<SocketAddr>,
     facility: chinthe_config::Facility,
@@ -66,8 +68,8 @@ pub(crate) fn start(
 }
 
 impl ConnectionWriter {
-    /// Never blocks. If the queue is full, the record is dropped, and the log says how many are
-    /// missing.
+    /// Queues the record of a finished connection. Never blocks: if the queue is full, the record
+    /// is dropped, and the log says how many are missing.
     pub(crate) fn add(&self, record: Box<ConnectionRecord>) {
         let Some(records) = &self.records else { return };
         if let Err(TrySendError::Full(_)) = records.try_send(record) {
@@ -93,7 +95,7 @@ impl Drop for ConnectionWriter {
 
 fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut lines: Lines) {
     while let Ok(first) = records.recv() {
-        // The search for a name computes hashes.
+        // Cache the backends' names for this batch, so that each one is looked up only once.
         let mut names = BTreeMap::new();
         for record in std::iter::once(first).chain(records.try_iter().take(QUEUE)) {
             let backend = record.served.as_ref().map(|served| {
@@ -146,7 +148,8 @@ fn fields<'a>(
     ]
 }
 
-/// The address, if a reload has added the backend since the client was accepted.
+/// The name of the backend that served a connection. Falls back to its address if a reload has
+/// added the backend after the client was accepted.
 fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
     let backend = record
         .service
@@ -159,8 +162,8 @@ fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
     )
 }
 
-/// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in
-/// UTC.
+/// A line in the format of `HAProxy`'s `option tcplog`. Its timestamp is when the client was
+/// accepted, in UTC.
 fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
     let service = &record.service.name;
     let client = record.client.map_or_else(

@@ -1,5 +1,5 @@
-//! Services with `forward = "kernel"`: what the forwarder process has to do, and another process
-//! when one has ended.
+//! Services with `forward = "kernel"`: computes the desired state for the forwarder process, and
+//! restarts that process when it ends or hangs.
 //!
 //! The kernel continues to forward without a forwarder. Only changes wait for the next one.
 
@@ -29,44 +29,49 @@ use chinthe_report::telemetry::Event;
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// With so many connections from one VIP to one backend, the kernel's search for a free source port
-/// can fail.
+/// A problem is reported from this many connections between one VIP and one backend, because the
+/// kernel's search for a free SNAT port can then fail.
 const CROWDED: usize = 40_000;
 
 /// The forwarder process, and the state that it has reported.
 #[derive(Default)]
 pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
+    /// The socket that owns the spare nftables table, which keeps forwarding if the forwarder dies.
     /// `None` while no service needs the rules, or if the kernel has no firewall.
     spare_owner: Option<SpareOwner>,
-    /// A forwarder that has the order to end, and when it is killed. The next one starts after its
-    /// end.
+    /// A forwarder that was ordered to stop, and the deadline at which it is killed. The next
+    /// forwarder starts only after it has ended.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
     /// When the next forwarder can be started.
     start_at: Time,
     /// What the forwarder has to do.
     desired: DesiredState,
-    /// The number of the desired frontends that the configuration has. Those after them are
-    /// retired.
+    /// How many of `desired.frontends` come from the current configuration. The rest are retired: a
+    /// reload has removed them, and their rules stay for a short time.
     configured: usize,
-    /// The last desired state that it has received.
+    /// The last desired state that was sent to the running forwarder.
     sent: Option<DesiredState>,
     state: ForwarderState,
-    /// The last state that the core has received.
+    /// The state of the bulk syncs as it was last passed to the core.
     reported: Option<Transfers>,
-    /// The service and the backend of the connections from a frontend to an address.
+    /// Maps (frontend address, backend address) to the service and the backend for which such
+    /// connections are counted.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
-    /// How many connections have begun on this node.
+    /// How many forwarded connections have begun on this node, by service and backend.
     begun: BTreeMap<(ServiceId, BackendId), u64>,
     /// The addresses of all nodes that have been peers.
     nodes: BTreeSet<IpAddr>,
-    /// Whether the backends' addresses belong to this machine. Each answer takes some system calls.
+    /// A cache of whether a backend's address belongs to this machine, because each lookup takes
+    /// several system calls.
     is_local: BTreeMap<IpAddr, bool>,
-    /// The backends that get no clients because they are on a node, with that address.
+    /// The backends that get no forwarded clients because their address belongs to a node of the
+    /// cluster, each with that address.
     on_nodes: Vec<(BackendId, IpAddr)>,
     firewall: ForwardFirewall,
-    /// The chains of that firewall that don't surely admit the clients of a service, by name.
+    /// The chains of the host's firewall that drop, or may drop, a service's forwarded packets. The
+    /// key is the service and the chain's name.
     obstructions: BTreeMap<(ServiceId, String), Admission>,
 }
 
@@ -83,7 +88,8 @@ impl Forwarding {
         }
     }
 
-    /// Sets what the kernel forwards, after a change of the configuration or of the backends.
+    /// Recomputes what the kernel should forward, after a change of the configuration or of the
+    /// backends.
     pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
         let mut retired = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(core, config, node);
@@ -138,8 +144,9 @@ impl Forwarding {
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
             for (backend, address) in core.service(id).into_iter().flat_map(endpoints) {
-                // `chinthe check` finds only some of these: a backend can have a name, and a node
-                // several addresses.
+                // Leave out backends that are on a node of the cluster. `chinthe check` can't find
+                // all of them, because a backend can have a DNS name, and a node can have several
+                // addresses.
                 let ip = address.ip();
                 let is_local = was_local
                     .get(&ip)
@@ -183,14 +190,15 @@ impl Forwarding {
         }
     }
 
-    /// The addresses of this machine have changed. [`set_services`](Self::set_services) has to
-    /// follow.
+    /// Clears the caches that depend on this machine's addresses and routes. Call
+    /// [`set_services`](Self::set_services) afterwards.
     pub(crate) fn forget_local_addresses(&mut self) {
         self.is_local.clear();
         self.firewall.forget_routes();
     }
 
-    /// The host's firewall has these chains now.
+    /// Stores the firewall chains that the forwarder has found, and checks the services against
+    /// them again.
     pub(crate) fn set_firewall(
         &mut self,
         chains: Vec<DroppingChain>,
@@ -212,13 +220,13 @@ impl Forwarding {
         !self.desired.frontends.is_empty()
     }
 
-    /// Whether a needed forwarder has not reported yet.
+    /// Whether a service needs the forwarder, and the forwarder has not sent its first report yet.
     pub(crate) fn is_starting(&self) -> bool {
         self.is_needed() && self.is_working().is_none()
     }
 
-    /// Removes the rules that the configuration no longer has. Until then they have no backends for
-    /// new connections.
+    /// Removes the frontends that a reload has taken out of the configuration. Until this call
+    /// their rules stay, but have no backends for new connections.
     pub(crate) fn remove_retired(&mut self) {
         self.desired.frontends.truncate(self.configured);
     }
@@ -242,8 +250,8 @@ impl Forwarding {
         before != self.desired.held
     }
 
-    /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not
-    /// needed, without waiting for it.
+    /// Starts the forwarder if one is needed, and sends it the desired state when that has changed.
+    /// Stops a forwarder that is not needed, without waiting for it.
     pub(crate) fn update(
         &mut self,
         core: &Core,
@@ -254,14 +262,16 @@ impl Forwarding {
     ) {
         self.supervise_stop(launcher, now);
         if self.forwarder.is_none() {
-            // The next one would refuse them.
+            // A new forwarder accepts only the services of the current configuration, so remove the
+            // retired ones first.
             self.remove_retired();
         }
         if !self.has_rules() {
-            // First, so that the forwarder closes the last copy. That waits for the kernel.
+            // Close the daemon's copy of this socket before the forwarder stops. Closing the last
+            // copy waits for the kernel, and the control loop must not wait.
             self.spare_owner = None;
             if let Some(forwarder) = self.forwarder.take() {
-                // Fails if the forwarder is dead.
+                // The send fails only if the forwarder is dead already.
                 let _ = forwarder.send(&Order::Stop);
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
                 self.sent = None;
@@ -281,7 +291,7 @@ impl Forwarding {
                 .watch
                 .take_hung(core.timing().hang_timeout, connections, now)
         {
-            // Fails if the launcher is dead. Then this process dies, too.
+            // The kill fails only if the launcher is dead, and then this process dies too.
             let _ = launcher.kill(Role::Forwarder);
             self.lose("the process hangs");
         }
@@ -302,7 +312,8 @@ impl Forwarding {
             .as_ref()
             .filter(|_| self.sent.as_ref() != Some(&self.desired))
         {
-            // If it is too slow now, it gets the next state.
+            // If the forwarder's socket is full, `sent` stays unchanged, so the next round sends
+            // the state again.
             if forwarder
                 .send(&Order::SetDesiredState(self.desired.clone()))
                 .is_ok()
@@ -319,13 +330,14 @@ impl Forwarding {
         if !matches!(forwarder.receive(), Ok(Some(_))) {
             self.stopping = None;
         } else if now >= *deadline {
-            // Fails if the launcher is dead. Then this process dies, too.
+            // The kill fails only if the launcher is dead, and then this process dies too.
             let _ = launcher.kill(Role::Forwarder);
             self.stopping = None;
         }
     }
 
-    /// The next reports, if some have arrived.
+    /// The forwarder's next reports, if any have arrived. Also notices that the forwarder has
+    /// ended.
     pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else {
             return Vec::new();
@@ -350,7 +362,8 @@ impl Forwarding {
         self.sent = None;
     }
 
-    /// Stores a new state.
+    /// Stores the state that the forwarder has reported, and adds its new connections to the
+    /// totals.
     pub(crate) fn set_state(&mut self, state: ForwarderState) {
         if state.missing != self.state.missing {
             match &state.missing {
@@ -379,10 +392,10 @@ impl Forwarding {
         self.state = state;
     }
 
-    /// Passes on a message of the forwarder on the node with this address.
+    /// Passes a replication message from the peer at `from` on to this node's forwarder.
     pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
         if let Some(forwarder) = &self.forwarder {
-            // If it is too slow, the message is lost, and the other node repeats it.
+            // If the forwarder's socket is full, the message is lost, and the peer retransmits it.
             let _ = forwarder.send(&Order::Deliver { from, message });
         }
     }
@@ -394,13 +407,15 @@ impl Forwarding {
         }
     }
 
-    /// Whether the kernel forwards, according to the last report. It continues without a forwarder.
-    /// `None` before the first report.
+    /// Whether the kernel forwards connections, according to the forwarder's last report. `None`
+    /// before the first report. The result stays valid after the forwarder has died, because its
+    /// rules stay.
     pub(crate) fn is_working(&self) -> Option<bool> {
         (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
     }
 
-    /// The state of the transfers for the core, if it has changed since the last call.
+    /// An input for the core with the state of the bulk syncs of conntrack entries, if that has
+    /// changed since the last call.
     pub(crate) fn take_transfers(&mut self) -> Option<Input> {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
@@ -409,8 +424,8 @@ impl Forwarding {
         })
     }
 
-    /// The counts of the VIPs that this node holds now. A busy forwarder notices a move seconds
-    /// later.
+    /// The forwarder's connection counts for the VIPs that this node holds now. The daemon filters
+    /// them itself, because a busy forwarder notices a move seconds later.
     fn own_counts(&self) -> impl Iterator<Item = &Count> {
         self.state
             .counts
@@ -418,7 +433,7 @@ impl Forwarding {
             .filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
-    /// The numbers of connections.
+    /// The forwarded connections of each service and backend, as (total begun, open now).
     pub(crate) fn counts(&self) -> Forwarded {
         let mut counts: BTreeMap<_, _> = self
             .begun
@@ -504,12 +519,14 @@ impl Forwarding {
             .collect()
     }
 
-    /// Readable when a report has arrived or the forwarder has ended.
+    /// The forwarder's socket. It becomes readable when a report has arrived or the forwarder has
+    /// ended.
     pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.forwarder.as_ref().map(AsFd::as_fd)
     }
 
-    /// Adds the socket that outlasts a forwarder, for a new daemon.
+    /// Adds a copy of the socket that owns the spare nftables table to the sockets for a new
+    /// daemon.
     pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(SpareOwner(socket)) = &self.spare_owner {
             sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
@@ -517,7 +534,7 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Takes that socket of an old daemon.
+    /// Takes over the socket that owns the spare nftables table from the old daemon.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         self.spare_owner = sockets
             .take(&Purpose::SpareOwner(Role::Forwarder))
@@ -549,7 +566,8 @@ fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, Socket
     })
 }
 
-/// How long a half-closed connection lasts without a packet; `None` with the default timeouts.
+/// The idle timeout for a service's half-closed forwarded connections. `None` if the service has
+/// the default timeouts.
 fn timeout(service: &Service) -> Option<Duration> {
     service
         .has_idle_timeout

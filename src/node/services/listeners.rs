@@ -18,10 +18,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ProxyListeners {
     configured: BTreeSet<Listener>,
     open: BTreeSet<Listener>,
-    /// The configured listeners that are missing. Another program can take a port between a crash
-    /// and the next daemon.
+    /// The configured listeners that could not be opened, each with the error. Another program can
+    /// take a port between a crash and the next daemon.
     pub(super) failures: Failures,
-    /// Tries to open the missing listeners. That can wait for the launcher.
+    /// The thread that tries to open the missing listeners. Opening one can wait for the launcher,
+    /// which the control loop must not do.
     thread: Option<JoinHandle<(Opened, Failures)>>,
     retry_at: Time,
 }
@@ -50,8 +51,8 @@ impl ProxyListeners {
         !self.open.is_subset(&self.configured)
     }
 
-    /// Returns the changes for a proxy with so many `workers`. Listeners that are not configured
-    /// any more stay if `keep` says so.
+    /// Returns which sockets each of the proxy's `workers` has to add, and which listeners to
+    /// close. A listener that is no longer configured stays open if `keep` returns true for it.
     pub(crate) fn reconcile(
         &mut self,
         opened: Opened,
@@ -69,8 +70,9 @@ impl ProxyListeners {
         for (listener, sockets) in opened {
             if self.configured.contains(&listener) && self.open.insert(listener) {
                 self.failures.remove(&listener);
-                // With fewer workers than the old daemon, some get several. Closing one would reset
-                // the clients in its queue.
+                // The old daemon may have had more workers, and so more sockets. Then some workers
+                // get several, because closing a socket would reset the clients in its accept
+                // queue.
                 for (number, socket) in sockets.into_iter().enumerate() {
                     by_worker[number % workers].push((listener.service, socket));
                 }
@@ -95,7 +97,7 @@ impl ProxyListeners {
     ) -> Option<Opened> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             let (opened, mut failures) = thread.join().ok()?;
-            // A reload may have come in between.
+            // A reload may have removed or opened some of these listeners while the thread ran.
             failures.retain(|listener, _| {
                 self.configured.contains(listener) && !self.open.contains(listener)
             });

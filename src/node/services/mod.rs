@@ -33,9 +33,9 @@ use chinthe_report::telemetry::Event;
 /// `forward`. Meanwhile the forwarder installs new rules, and requests that are on their way can
 /// finish.
 const OVERLAP: Duration = Duration::from_secs(1);
-/// An update of the pools reads all backends. The next one waits this many times as long as it
-/// took, so that thousands of results share a few updates, and a small configuration waits only
-/// microseconds.
+/// Rate-limits the updates of the proxy's pools, each of which reads all backends. The next update
+/// waits this many times as long as the last one took. So thousands of health results share a few
+/// updates, and a small configuration waits only microseconds.
 const POOLS_PAUSE_FACTOR: u32 = 10;
 const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
 
@@ -47,8 +47,8 @@ pub(crate) struct Services {
     pub(crate) forwarding: Forwarding,
     pub(crate) paths: Paths,
     pub(crate) old_daemons: OldDaemons,
-    /// The unfinished counts of the connections to VIPs: that of the workers, and the guard's count
-    /// for local programs.
+    /// The running counts of the connections to each VIP: the proxy workers' count, and the guard's
+    /// count for local programs once it has arrived.
     counts: BTreeMap<VipId, (ConnectionCount, Option<u64>)>,
     overlap_until: Option<Time>,
     /// The core has changes that the pools don't have yet.
@@ -72,7 +72,8 @@ impl Services {
         }
     }
 
-    /// Continues with the configuration of `node`. `opened` are its new listeners.
+    /// Applies the configuration of `node` to the proxy and the forwarder. `opened` has the
+    /// listeners that are new in it.
     pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
@@ -151,13 +152,14 @@ impl Services {
             .update(core, &node.config, &node.identity.name, launcher, now);
     }
 
-    /// The services for which the core has to learn whether this node accepts their clients.
+    /// An input for the core for each service whose clients this node has begun or ceased to
+    /// accept.
     pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
         let changes = node.config.services.iter().filter_map(|configured| {
             let service = core.service(configured.id)?;
             let listening = match configured.forward {
-                // Clients that the kernel assigns to a hung worker get no service, so the
-                // VIPs move to another node.
+                // With a hung worker no service counts as listening, so that the VIPs move to
+                // another node. The kernel would keep assigning clients to that worker.
                 Forward::Proxy => {
                     self.workers.are_running()
                         && self
@@ -166,7 +168,7 @@ impl Services {
                             .keys()
                             .all(|missing| missing.service != service.id())
                 }
-                // A forwarder that has just been started reports soon.
+                // Leave the service's state unchanged until a newly started forwarder has reported.
                 Forward::Kernel => self.forwarding.is_working()?,
             };
             (listening != service.is_listening()).then_some(Input::Listening {
@@ -177,7 +179,8 @@ impl Services {
         changes.collect()
     }
 
-    /// Lets status and metrics include the connections of the kernel and of old daemons.
+    /// Passes the counts of the kernel's forwarded connections and of old daemons' connections to
+    /// the proxy, so that status and metrics include them.
     pub(crate) fn count_other_connections(&self) {
         self.proxy
             .set_forwarded(self.old_daemons.add_connections(self.forwarding.counts()));
@@ -189,15 +192,15 @@ impl Services {
             .insert(vip, (self.proxy.count_connections(addresses), None));
     }
 
-    /// Adds the connections of local programs to the unfinished count.
+    /// Adds the guard's count of local programs' connections to the running count for a VIP.
     pub(crate) fn record_local_connections(&mut self, vip: VipId, connections: u64) {
         self.counts
             .entry(vip)
             .and_modify(|(_, local)| *local = Some(connections));
     }
 
-    /// The counts that are finished. The connections of old daemons are not known by VIP, so they
-    /// count for each one.
+    /// An input for the core for each VIP whose connection count is complete. Old daemons don't
+    /// report their connections by VIP, so all of theirs count for every VIP.
     pub(crate) fn take_counts(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
         self.counts.retain(|&vip, (count, local)| {

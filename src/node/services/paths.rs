@@ -16,14 +16,17 @@ use chinthe_proxy::Proxy;
 use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem};
 use chinthe_wire::{path_check, spread_check};
 
-/// How often the kernel's conntrack table is read, and its routes are tried.
+/// How often the fill level of the conntrack table is read, and the routes for path checks are
+/// looked up.
 const HOST_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all checks and VIPs are searched for a failure.
+/// How often the results of the path checks are searched for a failure, which makes the guard list
+/// the firewall's chains.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the firewall's chains are read while a check of this node fails.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The causes of failed checks that this host shows.
+/// The facts about this host that may explain failed path checks: a full conntrack table, and
+/// firewall chains that drop packets.
 #[derive(Default)]
 pub(crate) struct Paths {
     /// The size of the kernel's conntrack table, while it is full.
@@ -38,8 +41,8 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// What the core needs to know of this machine and of the proxy's clients, as far as that is
-    /// due.
+    /// Inputs for the core's path checks: this host's routes and conntrack table once per
+    /// `HOST_INTERVAL`, and the clients that the proxy has served.
     pub(crate) fn read_host(
         &mut self,
         core: &Core,
@@ -63,7 +66,8 @@ impl Paths {
         let is_watched = core.paths().watches_clients();
         if is_due || is_watched {
             let (total, is_full) = proxy.load();
-            // A client on this machine has not passed the firewall.
+            // Ignore clients on this machine: they don't prove that the firewall lets remote
+            // clients in.
             let clients = proxy.watch_clients(is_watched).into_iter();
             let remote = clients.filter(|(_, client, at)| {
                 *client != at.ip() && source_for(*client) != Some(*client)
@@ -113,7 +117,8 @@ impl Paths {
             .filter(|(_, outcome)| *outcome == Outcome::Blocked);
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
         let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
-            // IPv4 and IPv6 have chains with the same names.
+            // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
+            // names.
             chains: BTreeSet::from_iter(chains).into_iter().cloned().collect(),
             ports: self.ports.iter().cloned().collect(),
         }));
@@ -149,8 +154,8 @@ impl Paths {
                     Some(Reason::GatewaySilent) => Some(PathFault::Gateway {
                         vip: vip.name().into(),
                     }),
-                    // The node that checks reports a closed port, and backends have their own
-                    // problems.
+                    // The other reasons are reported elsewhere: a closed port by the node that
+                    // checks it, and failing backends as problems of their own.
                     Some(_) | None => None,
                 },
             ];
@@ -177,7 +182,8 @@ fn ports(service: &config::Service) -> impl Iterator<Item = String> {
         .map(move |address| format!("{}/{protocol}", address.port()))
 }
 
-/// The check for the thread "health". `None` if a reload has removed its service.
+/// Converts a path check that the core has planned into an order for the `health` thread. `None` if
+/// a reload has removed its service.
 pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
     let Check {
         path,
@@ -207,7 +213,7 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
     })
 }
 
-/// The result of such a check for the core.
+/// Converts the result of a path check from the `health` thread into the core's type.
 pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
     match outcome {
         PathOutcome::Works => Outcome::Works,
@@ -218,7 +224,7 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
     }
 }
 
-/// This node's results for the services of a VIP.
+/// For each service of a VIP, whether this node's path checks of it pass.
 pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
     let mut results = BTreeMap::new();
     for (path, outcome) in core
@@ -278,7 +284,8 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
     })
 }
 
-/// Finds the own addresses from which this node can check the VIPs that it has itself.
+/// Finds a source address for the path checks of each VIP address that this node has itself, as a
+/// member of the VIP's ring. Also counts the address families that have a default route.
 fn try_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
@@ -309,7 +316,8 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             default_routes
                 .extend((has_default_route && vip.active == Active::All).then_some(ip.is_ipv4()));
             let members = core.members().iter().map(|(_, member)| member.address());
-            // The route to the VIP itself ends on this machine.
+            // The route to the VIP itself is local, so ask for the source address towards a
+            // neighbouring address, the default route or another node instead.
             let address = match vip.announce {
                 Announce::Arp => neighbours_of(ip)
                     .filter(|ip| !vips.contains(ip))
@@ -343,7 +351,7 @@ fn source_for(target: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The addresses that differ from one in a single bit of the last byte.
+/// The eight addresses that differ from `address` in a single bit of the last byte.
 fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
     (0..8).map(move |bit| match address {
         IpAddr::V4(address) => IpAddr::V4((address.to_bits() ^ 1 << bit).into()),

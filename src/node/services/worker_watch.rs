@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use chinthe_core::Time;
 
-/// A worker's loop turns at least once a second.
+/// A proxy worker counts as hung if its loop counter stays the same for this long. A healthy event
+/// loop iterates at least once a second.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The loop counters of all workers.
+/// Watches the loop counters of the proxy workers, to find a worker that hangs.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerWatch {
     /// The last count of each worker, and when it was first seen.
@@ -16,8 +17,8 @@ pub(crate) struct WorkerWatch {
 }
 
 impl WorkerWatch {
-    /// Compares the counters with the last ones. `Some` if the state has changed: whether all
-    /// workers run.
+    /// Compares the workers' loop counters with the previous ones. Returns `Some(false)` when a
+    /// worker has begun to hang, `Some(true)` when all run again, and `None` without a change.
     pub(crate) fn update(&mut self, counts: &[u64], now: Time) -> Option<bool> {
         self.counts.resize(counts.len(), (u64::MAX, now));
         for (last, count) in self.counts.iter_mut().zip(counts) {

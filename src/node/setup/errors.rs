@@ -10,7 +10,7 @@ pub enum RunError {
     /// The configuration file can't be read, or has mistakes.
     #[error(transparent)]
     Config(ErrorReport),
-    /// Any other reason.
+    /// A failure that is not a mistake in the configuration file, such as a port that is in use.
     #[error(transparent)]
     Other(#[from] Failure),
 }

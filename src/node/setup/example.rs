@@ -22,7 +22,7 @@ pub(crate) fn started(config: &str) -> (Config, Identity, Core) {
     (config, identity, core)
 }
 
-/// A node without peers that holds its only VIP, and the time.
+/// A node without peers that holds its only VIP, and the time at which it has acquired it.
 pub(crate) fn holder() -> (Config, Identity, Core, Time) {
     let vip = "[[vip]]\nname = 'vi_1'\naddress = '192.168.56.69'\ninterface = 'eth1'\n";
     let (config, identity, mut core) = started(&format!(

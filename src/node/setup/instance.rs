@@ -10,13 +10,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// A number that no other running daemon in this network namespace has.
 pub(crate) struct Instance {
     number: u8,
-    /// The socket's name contains the number. The kernel allows each name once per network
-    /// namespace, and frees it when the daemon ends.
+    /// An abstract Unix socket whose name contains the number, and so reserves it. The kernel
+    /// allows each name once per network namespace, and frees it when the daemon ends.
     socket: Option<UnixDatagram>,
 }
 
 impl Instance {
-    /// Takes the lowest free number. Usually that is 1.
+    /// Reserves the lowest instance number that no other daemon has. Usually that is 1.
     pub(crate) fn claim() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
@@ -25,15 +25,16 @@ impl Instance {
                 socket: Some(UnixDatagram::bind_addr(&name).ok()?),
             })
         };
-        // Only another program could take all names. Then the daemon works as if it were the only
-        // one.
+        // All 255 names can be taken only if another program has bound them. The daemon then uses
+        // number 1 without a reservation.
         (1..=u8::MAX).find_map(claim).unwrap_or(Self {
             number: 1,
             socket: None,
         })
     }
 
-    /// The number of the old daemon, from its [`socket`](Self::socket).
+    /// Takes over the old daemon's instance number, by reading it from the name of its
+    /// [`socket`](Self::socket).
     pub(crate) fn inherit(socket: UnixDatagram) -> Option<Self> {
         let address = socket.local_addr().ok()?;
         let (_, number) = str::from_utf8(address.as_abstract_name()?)
@@ -50,7 +51,7 @@ impl Instance {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
-    /// The number, from 1.
+    /// The instance number, from 1 to 255.
     pub(crate) fn number(&self) -> u8 {
         self.number
     }

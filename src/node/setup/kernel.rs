@@ -9,12 +9,12 @@ use chinthe_privileged::probes;
 /// A feature that some kernels lack.
 #[derive(Debug)]
 pub struct KernelFeature {
-    /// The name, as it follows "the kernel has" and "the kernel lacks".
+    /// The feature's name, worded to follow "the kernel has" and "the kernel lacks" in a message.
     pub name: &'static str,
     /// Whether the kernel has the feature. Fails without `CAP_NET_ADMIN`.
     pub probe: fn() -> io::Result<bool>,
     cost: &'static str,
-    /// Which kernels have the feature.
+    /// The kernel version or modules that the feature needs, for the hint.
     needs: &'static str,
 }
 
@@ -52,7 +52,7 @@ impl KernelFeature {
         format!("the kernel lacks {}: {}", self.name, self.cost)
     }
 
-    /// The hint for that message.
+    /// The hint for a kernel without the feature: which version or modules it needs.
     pub fn hint(&self) -> String {
         format!("that needs {}", self.needs)
     }

@@ -1,5 +1,5 @@
-//! The proxy's listeners: which ones a configuration has, and how they are opened. That can wait
-//! for the launcher.
+//! The proxy's listeners: which ones a configuration has, and how they are opened. Opening one can
+//! wait for the launcher, which binds privileged ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,14 +34,15 @@ impl Listener {
         (self.transport, self.address.port())
     }
 
-    /// Two daemons of the same user could share a port without an error, so each port is checked
-    /// before it is opened. The node's `own` ports count as free: a service can move between `*:80`
-    /// and one address with that port.
+    /// Fails if another process listens on this port. Opening it would not show that, because
+    /// daemons of the same user can share a port with `SO_REUSEPORT`. The node's `own` ports count
+    /// as free, so that a service can move between `*:80` and one address with that port.
     pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
         match (!own.contains(&self.port()))
             .then(|| proxy::check_port_is_free(self.transport, self.address))
         {
-            // The launcher may have the permission.
+            // Ignore a missing permission for a port below 1024, because the launcher binds the
+            // real socket and may have it.
             Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => {
                 Err(self.error(&error))
             }
@@ -49,8 +50,8 @@ impl Listener {
         }
     }
 
-    /// Opens a socket for each worker. Without `accepts`, a TCP socket gets no clients before a
-    /// call of listen(2).
+    /// Opens a socket for each proxy worker. If `accepts` is false, a TCP socket is only bound, and
+    /// gets no clients before a later listen(2).
     pub(crate) fn open(
         self,
         settings: &config::Proxy,
@@ -106,14 +107,16 @@ pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
     })
 }
 
-/// Opens the listeners whose ports are free or the node's `own` ones.
+/// Opens each listener whose port is free or is one of the node's `own` ports. Returns the sockets,
+/// and the errors of the other listeners.
 pub(crate) fn open_free(
     listeners: impl IntoIterator<Item = Listener>,
     own: &Ports,
     settings: &config::Proxy,
     launcher: &Launcher,
 ) -> (Opened, Failures) {
-    // All checks come first, because two of the listeners can have the same port.
+    // Check all ports before opening any. Two listeners can have the same port, and the first one
+    // would make it look taken.
     let checked: Vec<_> = listeners
         .into_iter()
         .map(|listener| (listener, listener.check_is_free(own)))

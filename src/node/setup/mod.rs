@@ -20,7 +20,7 @@ use chinthe_core::VipId;
 /// This node and its running configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// On a witness without services and checks.
+    /// The running configuration. On a witness, the services and checks are removed from it.
     pub(crate) config: Arc<Config>,
     pub(crate) identity: Identity,
     /// The digest of the whole configuration in 16 hexadecimal digits, which nodes compare.

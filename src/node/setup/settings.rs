@@ -71,8 +71,9 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         version: env!("CARGO_PKG_VERSION").into(),
         sync_timeout: match (config.cluster.seeds.is_empty(), expected_peers) {
             (true, 0) if config.vips.is_empty() => Duration::ZERO,
-            // This node is the only seed, or there is none. Nodes that joined through it may have
-            // state that it does not have.
+            // No peer is configured: this node is the only seed, or there is none. Wait a little
+            // all the same, because nodes that joined through this one may have state that it
+            // lacks.
             (_, 0) => SYNC_TIMEOUT / 2,
             _ => SYNC_TIMEOUT,
         },

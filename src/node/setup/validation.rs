@@ -20,15 +20,16 @@ use chinthe_privileged::forwarding::{Missing, missing_for};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_report::admin::{self, Certificate, Token};
 
-/// Files with which this node can run.
+/// A configuration, with the files that it names, that has passed all checks on this host.
 #[derive(Debug)]
 pub(crate) struct Valid {
     pub(crate) node: Node,
-    /// All bytes of the digest.
+    /// The full digest of the configuration. `node.digest` has only its beginning.
     pub(crate) digest: [u8; 32],
     pub(crate) files: FilesDigest,
     pub(crate) lints: Vec<Lint>,
-    /// The first one seals.
+    /// The cluster's secrets. The first one encrypts outgoing messages, and all are accepted for
+    /// incoming ones.
     pub(crate) secrets: Vec<Secret>,
     pub(crate) token: Option<Token>,
     pub(crate) certificate: Option<Certificate>,
@@ -36,22 +37,25 @@ pub(crate) struct Valid {
     pub(crate) interfaces: Vec<String>,
 }
 
-/// What the node has done before it gets the files.
+/// The state of the node when a configuration is validated. It decides how strict the checks of the
+/// host are.
 #[derive(Clone, Copy)]
 pub(crate) enum Before<'a> {
     Stopped,
-    /// The last daemon has run with the same files.
+    /// The daemon restarts after a crash, with the files that the crashed daemon ran with.
     Crashed,
-    /// The files replace its configuration.
+    /// The node is running, and the files are for a reload or an upgrade.
     Running(&'a Running),
 }
 
-/// What the checks need to know of a running node. What it already uses or lacks on its host is no
-/// reason to refuse other files.
+/// What the validation of a reload needs to know about the running node. A port or interface that
+/// the node already uses, or a kernel setting that it already lacks, is no reason to refuse the new
+/// files.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Running {
-    /// The interfaces of the VIPs. They may be missing at the moment.
+    /// The interfaces of the running VIPs. A reload accepts them even if they are missing at the
+    /// moment.
     interfaces: BTreeSet<String>,
     /// The ports of the services. A new daemon takes them from the sockets that it inherits.
     #[serde(skip)]
@@ -128,7 +132,8 @@ pub(crate) fn validate(
     };
     match before {
         Before::Stopped => check_ports(&Ports::new())?,
-        // The node starts without the ports that another program has taken, and reports them.
+        // After a crash, a port that another program has taken doesn't prevent the start. The node
+        // runs without that listener, and reports it.
         Before::Crashed => {}
         Before::Running(running) => check_ports(&running.ports)?,
     }
@@ -149,7 +154,8 @@ pub(crate) fn validate(
     })
 }
 
-/// A witness votes on the VIPs. It has no services and no checks.
+/// Removes the services and checks from the configuration of a witness, which only votes on the
+/// VIPs.
 fn reduce_to_witness(config: &mut Config) {
     config.services.clear();
     config.disabled_services.clear();
@@ -172,7 +178,7 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
             Before::Crashed => true,
             Before::Running(running) => running.interfaces.contains(interface),
         };
-        // The guard adds the tunnel.
+        // With `announce = "route"` the interface is a tunnel that the guard creates later.
         let may_be_missing = is_in_use || vip.announce == config::Announce::Route;
         if !may_be_missing && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
             let hint = "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
@@ -189,8 +195,9 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
     Ok(interfaces)
 }
 
-/// A node that can't forward holds no VIP. A running one would lose its VIPs; one that starts waits
-/// for the setting and reports it.
+/// Refuses a reload that needs kernel forwarding which this host lacks, because the running node
+/// would lose its VIPs. A starting node is not refused: it holds no VIP, waits for the setting, and
+/// reports it.
 fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
     match (before, missing_for(config, node)) {
         (

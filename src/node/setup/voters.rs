@@ -10,7 +10,7 @@ use chinthe_core::{ChangeError, Core, KnownLists, Time};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
-/// The voters of a running node with a majority.
+/// The list of voters that a node with `quorum = "majority"` is running with.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunningVoters {
@@ -19,7 +19,7 @@ pub(crate) struct RunningVoters {
 }
 
 impl RunningVoters {
-    /// `None` without a majority.
+    /// The voters of the running node. `None` unless it has `quorum = "majority"`.
     pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
         Some(Self {
             names: config.cluster.nodes.keys().cloned().collect(),
@@ -49,6 +49,7 @@ impl RunningVoters {
         })
     }
 
+    /// The error for a change of the voters by more than one node, with the single steps as a hint.
     /// Additions come first, because the cluster then tolerates more failures in between.
     fn too_large(&self, config: &Config) -> Failure {
         let new: BTreeSet<String> = config.cluster.nodes.keys().cloned().collect();
@@ -83,7 +84,8 @@ mod tests {
         format!("[cluster]\nname = 'myweb'\nquorum = '{quorum}'\n{nodes}")
     }
 
-    /// A change on ha1, which has the voters ha1 to ha3, and receives no other node.
+    /// Checks a reload to these voters on ha1, which runs with the voters ha1 to ha3 and receives
+    /// no other node.
     fn change_to(quorum: &str, nodes: &[u8]) -> Result<(), Failure> {
         let (before, _, core) = example::started(&file("majority", &[1, 2, 3]));
         let (after, ..) = example::started(&file(quorum, nodes));

@@ -1,6 +1,7 @@
-//! The refusal of a VIP in a VRF.
+//! The check that refuses a VIP whose interface is in a VRF.
 //!
-//! After a planned move the old holder has the VIP on `lo`, outside the VRF, and the service stops.
+//! After a planned move the old holder has the VIP on `lo`, which is outside the VRF, so the
+//! service would stop.
 
 use std::io;
 
@@ -13,7 +14,7 @@ use rustix::net::{
 
 use chinthe_config::Failure;
 
-/// The kernel sends no larger netlink message.
+/// The size of the buffer for a netlink reply. The kernel sends no larger message.
 const MAX_REPLY: usize = 32 * 1024;
 
 /// Fails if the interface of a VIP is in a VRF. A missing interface passes.
@@ -33,7 +34,8 @@ pub fn check_outside_vrf(interface: &str) -> Result<(), Failure> {
     ))
 }
 
-/// Asks by netlink, because /sys can show the interfaces of another network namespace.
+/// Reads an interface's attributes by netlink, because /sys can show the interfaces of another
+/// network namespace.
 fn read_link(name: &str) -> io::Result<LinkMessage> {
     let mut link = LinkMessage::default();
     link.attributes.push(LinkAttribute::IfName(name.into()));

@@ -73,7 +73,7 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
         run_daemon(options, Arc::new(launcher), &mut old_daemon),
         old_daemon,
     ) {
-        // The old daemon reports it to the operator.
+        // During an upgrade, send the error to the old daemon, which reports it to the operator.
         (Err(error), Some(link)) => link
             .send(&Message::Failed {
                 report: error.into(),
@@ -83,7 +83,8 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
     }
 }
 
-/// Takes `old_daemon` when nothing can fail any more.
+/// Starts the daemon and runs it to its end. The link in `old_daemon` is taken out only when the
+/// start can no longer fail, so that the caller can report an earlier error through it.
 fn run_daemon(
     options: &RunOptions,
     launcher: Arc<Launcher>,
@@ -108,8 +109,8 @@ fn run_daemon(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
     }
-    // Only at the first start: the probes can load modules, and an upgrade or a crash has no time
-    // for that.
+    // Probe the kernel's features only at the first start. The probes can load modules, which takes
+    // too long for an upgrade or a restart after a crash.
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
@@ -128,7 +129,8 @@ fn run_daemon(
             driver_user
                 .drop_privileges()
                 .map_err(|error| privileges_error(&error))?;
-            // Without a driver another thread could not start, and `run` returns the error.
+            // No driver arrives if the rest of the start has failed. `run_daemon` then returns that
+            // error.
             Ok(driver
                 .recv()
                 .map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
@@ -157,7 +159,8 @@ fn run_daemon(
         }
         .emit();
     }
-    // The workers of a new daemon get their listeners when it takes over.
+    // During an upgrade, hold the listeners back: the proxy workers get them only when this daemon
+    // takes over.
     let listeners = old_daemon
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
@@ -178,7 +181,8 @@ fn run_daemon(
             listeners,
             files,
         });
-    // Fails if the thread has kept its privileges. Then it has ended with that error.
+    // The send fails only if the driver's thread could not drop its privileges. It has then ended,
+    // and `join` returns that error.
     let _ = start_driver.send((driver, inheritance));
     // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts
     // another daemon.
@@ -222,7 +226,7 @@ fn user_error(config: &Config, error: &io::Error) -> Failure {
     )
 }
 
-/// Lets the remaining connections finish.
+/// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.
 fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
     old_daemons.close_udp_listeners();

@@ -30,7 +30,8 @@ use chinthe_report::telemetry::Tracing;
 use chinthe_wire::random;
 use chinthe_wire::seal::Keyring;
 
-/// A node with everything that can fail at the start.
+/// The result of the steps of the start that can fail: the node's configuration, its open sockets
+/// and its guard.
 pub(super) struct Prepared {
     pub(super) node: Node,
     pub(super) digest: [u8; 32],
@@ -46,15 +47,16 @@ pub(super) struct Prepared {
     pub(super) tracing: Option<Tracing>,
 }
 
-/// Reads and validates the files with which this daemon starts. The flag is true after a crash:
-/// then they are those of the last daemon, not those on the disk.
+/// Reads and validates the files with which this daemon starts. The returned flag is true after a
+/// crash: the files are then those that the crashed daemon ran with, not those on disk.
 pub(super) fn read(
     options: &RunOptions,
     launcher: &Launcher,
     inherited: &Inherited,
 ) -> Result<(Valid, bool), RunError> {
     let (files, before) = if let Some(old) = &inherited.predecessor {
-        // The launcher can be an earlier version, which doesn't understand the file.
+        // In an upgrade, read the files here. The launcher may still be the earlier version, which
+        // might not understand the new file.
         (Files::read(&options.config), Before::Running(&old.running))
     } else if let Some(files) = launcher
         .working_files()
@@ -77,7 +79,8 @@ pub(super) fn read(
     Ok((valid, matches!(before, Before::Crashed)))
 }
 
-/// `node` is the node's name, if the operator has chosen one.
+/// Finds this node's name and address, and refuses a new name during an upgrade. `node` is the name
+/// that the operator has chosen, if any.
 fn identify(
     config: &Config,
     node: Option<&str>,
@@ -101,8 +104,8 @@ fn identify(
     }
 }
 
-/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for
-/// clients.
+/// Opens the sockets that the node needs, and starts the guard. During an upgrade no guard is
+/// started yet, and nothing changes for clients.
 pub(super) fn prepare(
     valid: Valid,
     launcher: &Arc<Launcher>,
@@ -124,7 +127,8 @@ pub(super) fn prepare(
     } = &node;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
     keyring.replace(secrets.iter().map(Secret::as_bytes));
-    // It has threads that talk to the collector.
+    // Create the trace exporter as the unprivileged user, because it starts threads that talk to
+    // the collector.
     let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
     let tracing = tracing.map_err(|error| privileges_error(&error))??;
 
@@ -220,7 +224,7 @@ fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
     )
 }
 
-/// The daemon could not give up its privileges.
+/// The error for a daemon that could not give up its privileges.
 pub(super) fn privileges_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("can't run without privileges: {error}"),

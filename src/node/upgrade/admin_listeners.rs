@@ -1,5 +1,5 @@
-//! The listeners of the admin server. That of `admin.node_port` follows reloads and changes of this
-//! node's address.
+//! The listeners of the admin server. The listener of `admin.node_port` follows reloads and changes
+//! of this node's address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -14,12 +14,13 @@ use chinthe_config::{Admin, Failure};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, BindError, Certificate, NodeListener};
 
-/// The control loop's side of the listeners.
+/// The control loop's handle for the listeners of the admin server.
 pub(crate) struct AdminListeners {
     node_port: watch::Sender<Option<NodeListener>>,
-    /// Copies of the other listeners, for a new daemon.
+    /// Copies of the listeners of `admin.listen` and `admin.socket`, to pass to a new daemon.
     copies: Sockets,
-    /// Set until this daemon has a status, and after a new daemon has replaced it.
+    /// While this is true, the admin server accepts no clients: until this daemon has a status, and
+    /// after a new daemon has replaced it.
     pub(crate) pause: watch::Sender<bool>,
 }
 
@@ -80,8 +81,8 @@ impl AdminListeners {
             let old_port = inherited.predecessor.as_ref().and_then(|old| old.node_port);
             match inherited.admin_listener(*address) {
                 Ok(opened) => *socket = Arc::new(opened.into()),
-                // The node has worked with this port before. The admin server tries until it is
-                // free again.
+                // A busy `node_port` doesn't prevent a restart or an upgrade of a node that already
+                // had it configured. The admin server retries until the port is free.
                 Err(_) if has_crashed || old_port == Some(address.port()) => {}
                 Err(error) => return Err(listener_error(*address, &error)),
             }
@@ -98,7 +99,8 @@ impl AdminListeners {
         ))
     }
 
-    /// Keeps the socket of `node_port` if its address stays.
+    /// Applies a reloaded `admin.node_port` and its certificate. The open socket is kept if the
+    /// address is unchanged.
     pub(crate) fn reload(&self, admin: &Admin, node: IpAddr, certificate: Option<Certificate>) {
         self.node_port.send_modify(|listener| {
             let before = std::mem::replace(listener, NodeListener::new(admin, node, certificate));
@@ -134,7 +136,8 @@ impl AdminListeners {
     }
 }
 
-/// Checks that the port is free, unless the running configuration `before` uses it.
+/// Checks that `admin.node_port` is free, unless the running configuration `before` already listens
+/// on it.
 pub(crate) fn check_node_port_is_free(
     before: &Admin,
     admin: &Admin,

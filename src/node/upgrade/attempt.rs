@@ -20,7 +20,8 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::ReloadResult;
 use chinthe_report::telemetry::VERSION;
 
-/// How long the first offer of the state lasts. Each further one lasts twice as long.
+/// How long the old daemon waits for the new one to accept the first offer of its state. Each
+/// further offer lasts twice as long.
 const FIRST_OFFER: Duration = Duration::from_millis(10);
 const LONGEST_OFFER: Duration = Duration::from_millis(500);
 
@@ -28,36 +29,39 @@ const LONGEST_OFFER: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Requester {
     pub(crate) by: String,
-    /// `None` for a signal.
+    /// The channel for the result. `None` if a signal has asked, so that no client waits.
     pub(crate) answer: Option<oneshot::Sender<ReloadResult>>,
 }
 
 /// Why a new daemon starts.
 #[derive(Debug)]
 pub(crate) enum Reason {
-    /// `changed` has the changes of a reload; `None` for an upgrade.
+    /// The new daemon replaces this one. `changed` lists the changed options if a reload needs the
+    /// new daemon, and is `None` for an upgrade.
     Replace {
         changed: Option<Vec<String>>,
         requester: Requester,
     },
-    /// Only to check that it can. The answer is the digest of its configuration.
+    /// The new daemon only checks that it could start, and then ends. The reply is the digest of
+    /// its configuration.
     Trial(oneshot::Sender<Result<String, ErrorReport>>),
 }
 
-/// A new daemon is starting.
+/// A running attempt to start a new daemon and pass the state to it.
 pub(crate) struct Attempt {
     pub(crate) reason: Reason,
-    /// Waits until the new daemon is ready.
+    /// The thread that starts the new daemon and waits until it is ready.
     thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
-    /// The result of the thread.
+    /// The new daemon, once it has reported that it is ready.
     pub(crate) new: Option<NewDaemon>,
     pub(crate) deadline: Time,
-    /// `SIGHUP` has arrived, perhaps after the new daemon has read the file.
+    /// `SIGHUP` has arrived during the attempt, perhaps after the new daemon has read the file. So
+    /// a reload follows when the attempt has ended.
     pub(crate) reload_again: bool,
 }
 
 impl Attempt {
-    /// `thread` is from [`NewDaemon::start`].
+    /// Begins an attempt. `thread` is the result of [`NewDaemon::start`].
     pub(crate) fn new(reason: Reason, thread: JoinHandle<Result<NewDaemon, ErrorReport>>) -> Self {
         Self {
             reason,
@@ -97,11 +101,12 @@ impl Attempt {
     }
 }
 
-/// A new daemon that has prepared itself. It ends if this is dropped.
+/// A new daemon that is ready to take over. Dropping this closes the link, which makes that daemon
+/// exit.
 pub(crate) struct NewDaemon {
     pub(crate) link: Link,
     pub(crate) version: String,
-    /// The digest of its configuration.
+    /// The digest of the new daemon's configuration.
     pub(crate) config: String,
     next_offer: Duration,
     /// The daemon has missed an offer, and has not reported since then that it is ready.
@@ -109,8 +114,9 @@ pub(crate) struct NewDaemon {
 }
 
 impl NewDaemon {
-    /// Starts a daemon, and passes `sockets` and the proxy's `listeners` on. With `upgrade` it is
-    /// the installed program. The thread ends when the daemon is ready.
+    /// Starts a new daemon, and passes it `sockets` and the proxy's `listeners`. With `upgrade` the
+    /// daemon runs the binary that is installed now, otherwise the running one. The returned thread
+    /// ends when the daemon is ready.
     pub(crate) fn start(
         launcher: Arc<Launcher>,
         upgrade: bool,

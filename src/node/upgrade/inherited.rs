@@ -1,5 +1,5 @@
-//! What a new daemon gets for its start, and its listeners: the inherited ones, and those that its
-//! configuration adds.
+//! What a new daemon inherits for its start, and how it gets its listeners: from the old daemon, or
+//! by opening those that its configuration adds.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -46,8 +46,8 @@ impl Inherited {
         self.predecessor.as_ref().is_some_and(|old| old.is_trial)
     }
 
-    /// The proxy's listeners. New ones don't listen yet: their clients would be lost if this daemon
-    /// failed.
+    /// Inherits or opens the proxy's listeners. Newly opened TCP sockets don't listen yet, because
+    /// their clients would be lost if this daemon failed before it takes over.
     pub(crate) fn service_listeners(
         &mut self,
         config: &Config,
@@ -68,8 +68,8 @@ impl Inherited {
             if sockets.is_empty() {
                 sockets = listener.open(&config.proxy, launcher, false)?;
             } else if listener.transport == Transport::Tcp {
-                // Not for UDP: another socket beside the inherited ones would take datagrams from
-                // the old daemon at once.
+                // Only TCP gets further sockets for further workers. A new UDP socket on the same
+                // port would take datagrams from the old daemon at once.
                 self.adapt(&mut sockets, listener, &config.proxy, launcher)
                     .map_err(|error| listener.error(&error))?;
             }
@@ -94,14 +94,15 @@ impl Inherited {
         for _ in sockets.len()..listeners::count_workers(settings) {
             let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
             let socket = proxy::prepare_listener(listener.address, congestion_control, bind);
-            // Only sockets of one user can share a port. Otherwise workers share a socket.
+            // Binding fails if the inherited sockets belong to another user, because only sockets
+            // of one user can share a port. The worker then shares an inherited socket.
             sockets.push(socket.or_else(|_| sockets[0].try_clone())?);
         }
         Ok(())
     }
 
-    /// A listener of the admin server, also if the old daemon has the same port at an address that
-    /// includes this one.
+    /// Inherits or opens the admin listener at `address`. That also works if the old daemon listens
+    /// on the same port at an overlapping address, such as `0.0.0.0`.
     pub(crate) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
         if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
             return Ok(listener);
@@ -122,7 +123,8 @@ impl Inherited {
     }
 }
 
-/// Lets the sockets share their port for a moment.
+/// Opens a listener on a port that the sockets in `others` still occupy, by setting `SO_REUSEPORT`
+/// on all of them just for the bind.
 fn listen_beside(address: SocketAddr, others: &[BorrowedFd<'_>]) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),

@@ -21,7 +21,8 @@ use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 pub(crate) struct Predecessor {
     /// The name of the running node.
     pub(crate) node: String,
-    /// `admin.node_port`. No socket is passed on for it if the old daemon could not open it.
+    /// The old daemon's `admin.node_port`. No socket is passed on for it if the old daemon could
+    /// not open it.
     pub(crate) node_port: Option<u16>,
     /// The old daemon only checks whether a new one can start.
     pub(crate) is_trial: bool,
@@ -31,45 +32,48 @@ pub(crate) struct Predecessor {
 /// What the two daemons send each other. [`crate::upgrade`] shows the order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// A socket is attached.
+    /// Passes one socket, which is attached to the message, to the new daemon.
     Socket(Purpose),
     Prepare(Predecessor),
     Ready {
         version: String,
         config: String,
     },
-    /// Lines for the operator: `error: …` and `hint: …`.
+    /// The new daemon can't start. The report has the lines for the operator: `error: …` and `hint:
+    /// …`.
     Failed {
         report: chinthe_config::ErrorReport,
     },
-    /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by
-    /// shutting it down.
+    /// The old daemon offers its state. Attached is a separate connection for `State` and
+    /// `Accepted`, which the old daemon shuts down to withdraw the offer.
     Offer,
-    /// A file with the state is attached, because it can be larger than a packet.
+    /// The old daemon's state, in an attached memory file because it can be larger than a packet.
     State,
     Accepted,
-    /// `has_forwarder`: it replaces the rules of the old forwarder.
+    /// The new daemon has taken over. With `has_forwarder`, its forwarder replaces the rules of the
+    /// old forwarder.
     Running {
         has_forwarder: bool,
     },
     /// The open connections of an old daemon, counted by service and backend.
     Connections(Vec<(ServiceId, BackendId, u64)>),
     /// For an old daemon: close the connections to these backends, which are down or replaced. Each
-    /// has the id of its service.
+    /// entry is a service and a backend's address.
     Close(Vec<(ServiceId, SocketAddr)>),
-    /// For an old daemon: the addresses of each service that are neither down nor removed.
+    /// For an old daemon: the backend addresses of each service that are neither down nor removed.
     Alive(Vec<(ServiceId, Vec<SocketAddr>)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer
     /// has.
     Abandon(Vec<IpAddr>),
-    /// For an old daemon: close the UDP listeners, which it keeps for answers.
+    /// For an old daemon: close the UDP listeners, which it has kept to send replies to its
+    /// clients.
     CloseUdpListeners,
     /// For an old daemon: write the open connections of one service, or of all, to the attached socket.
     /// Each is a line of JSON.
     List(Option<ServiceId>),
 }
 
-/// One end of the connection.
+/// One end of the connection between an old daemon and a new one.
 pub(crate) struct Link(Channel);
 
 impl Link {
@@ -81,7 +85,7 @@ impl Link {
         Channel::pair().map(|(channel, socket)| (Self(channel), socket))
     }
 
-    /// Never blocks.
+    /// Sends a message to the other daemon. Never blocks: it fails if the socket is full.
     pub(crate) fn send(&self, message: &Message) -> io::Result<()> {
         self.send_until(message, None, Time::ZERO)
     }
@@ -103,8 +107,8 @@ impl Link {
         }
     }
 
-    /// Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other daemon has ended.
-    /// Skips the messages that only another version has.
+    /// Waits for the next message from the other daemon. Fails with `TimedOut` at the deadline, and
+    /// with `BrokenPipe` if that daemon has ended. Skips messages that this version can't parse.
     pub(crate) fn receive(&mut self, deadline: Time) -> io::Result<(Message, Option<OwnedFd>)> {
         loop {
             match self.0.receive::<String>()? {
@@ -119,8 +123,9 @@ impl Link {
         }
     }
 
-    /// Offers the state until `deadline`. True if, and only if,
-    /// [`accept_state`](Self::accept_state) returns it.
+    /// Offers the state to the new daemon until `deadline`. Returns true if, and only if,
+    /// [`accept_state`](Self::accept_state) returns the state there, so both daemons agree on which
+    /// of them continues.
     pub(super) fn offer_state(&self, state: &impl Serialize, deadline: Time) -> io::Result<bool> {
         let (mut offer, socket) = Self::pair()?;
         offer.send_until(
@@ -131,15 +136,16 @@ impl Link {
         self.send_until(&Message::Offer, Some(socket.as_fd()), deadline)?;
         drop(socket);
         let answer = offer.receive(deadline).or_else(|_| {
-            // An answer has either arrived before this, or the new daemon can't send it any more.
+            // Withdraw the offer without a race. After the shutdown the new daemon can't send
+            // `Accepted` any more, and one that it has sent before is still read here.
             shutdown(&offer.0, Shutdown::Read)?;
             offer.receive(deadline)
         });
         Ok(matches!(answer, Ok((Message::Accepted, _))))
     }
 
-    /// Waits for an offer. `None` if the old daemon has withdrawn it. After `Some` the old daemon
-    /// does not continue.
+    /// Waits for the old daemon to offer its state, and accepts it. `None` if the offer was
+    /// withdrawn first. After `Some` the old daemon does not continue.
     pub(crate) fn accept_state<T: DeserializeOwned>(
         &mut self,
         deadline: Time,
@@ -164,7 +170,7 @@ impl Link {
             tv_sec: left.as_secs() as i64,
             tv_nsec: left.subsec_nanos().into(),
         };
-        // After a signal the caller tries again.
+        // If a signal interrupts the poll, the caller's loop tries again.
         let _ = poll(&mut [PollFd::new(&self.0, event)], Some(&timeout));
         Ok(())
     }

@@ -41,10 +41,11 @@ pub(crate) use self::link::{Link, Message, Predecessor};
 pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_list};
 pub(crate) use self::sockets::{Purpose, Sockets};
 
-/// How long a new daemon may need until it is ready. A step of `reload --cluster` waits longer.
+/// How long a new daemon may take to become ready. This is shorter than the timeout of a step of
+/// `reload --cluster`.
 pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The new daemon has not replaced the old one.
+/// The error for an upgrade in which the new daemon has not replaced the old one.
 pub(crate) fn failure(error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {

@@ -1,5 +1,5 @@
-//! Daemons that were replaced and finish their open connections: their own side, and that of the
-//! running daemon.
+//! Old daemons, which an upgrade has replaced and which only finish their open connections.
+//! `Replaced` is the old daemon's side, and `OldDaemons` that of the running daemon.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::net::IpAddr;
@@ -15,15 +15,16 @@ use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::{Guard, clock};
 use chinthe_proxy::{Forwarded, OpenConnection, Pools, Proxy};
 
-/// With so many old daemons, the next upgrade has to wait for the end of one.
+/// While this many old daemons still have connections, a further upgrade is refused.
 const MAX_OLD_DAEMONS: usize = 32;
 /// How often an old daemon reports its connections.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// How long an old daemon continues the admin requests that it has accepted. One of them asked for
-/// the upgrade.
+/// How long a replaced daemon keeps its admin server, to finish the requests that it has accepted.
+/// One of them has asked for the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
-/// The old daemons, as the running one sees them. They cut their connections if this is dropped.
+/// The running daemon's links to the old daemons that still finish connections. Dropping this makes
+/// them cut their connections.
 #[derive(Default)]
 pub(crate) struct OldDaemons {
     daemons: Vec<OldDaemon>,
@@ -55,7 +56,8 @@ impl OldDaemons {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
-    /// Reads their reports, and removes those that have ended. False if that is not due.
+    /// Reads the old daemons' connection counts, and removes daemons that have ended. Returns false
+    /// if nothing was read because it is not due yet.
     pub(crate) fn update(&mut self, now: Time) -> bool {
         if self.daemons.is_empty() || now < self.read_at {
             return false;
@@ -86,7 +88,8 @@ impl OldDaemons {
         self.daemons.iter().map(of_one).sum()
     }
 
-    /// Adds their open connections to others that the proxy of this daemon does not have.
+    /// Adds the old daemons' open connections to `counts`, which has the connections that don't
+    /// pass through this daemon's proxy.
     pub(crate) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
         for (service, backend, open) in self.daemons.iter().flat_map(|daemon| &daemon.connections) {
             counts.0.entry((*service, *backend)).or_default().1 += open;
@@ -94,13 +97,15 @@ impl OldDaemons {
         counts
     }
 
-    /// Applies `when_backend_down` and `when_backend_returns` to their connections.
+    /// Sends the state of the backends to the old daemons, so that they apply `when_backend_down`
+    /// and `when_backend_returns` to their connections.
     pub(crate) fn set_pools(&self, pools: &Pools) {
         let closed = pools
             .iter()
             .flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
         self.send(&Message::Close(closed.collect()));
-        // An unchecked backend may have a name that is not resolved yet.
+        // Don't send the live addresses while a backend is unchecked. Its name may not be resolved
+        // yet, so its connections would be closed by mistake.
         if !self.daemons.is_empty() && !pools.values().any(|pool| pool.has_unchecked) {
             self.send(&Message::Alive(
                 pools
@@ -111,18 +116,20 @@ impl OldDaemons {
         }
     }
 
-    /// Cuts the connections of clients that connected to one of `addresses`.
+    /// Makes the old daemons cut the connections of clients that connected to one of `addresses`.
     pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
         self.send(&Message::Abandon(addresses.to_vec()));
     }
 
-    /// For a daemon that closes a UDP listener, or stops. Their copies would keep the port and take
-    /// datagrams that no process reads.
+    /// Makes the old daemons close their UDP listeners. Call this when this daemon closes a UDP
+    /// listener or stops: their copies would keep the port, and take datagrams that no process
+    /// reads.
     pub(crate) fn close_udp_listeners(&self) {
         self.send(&Message::CloseUdpListeners);
     }
 
-    /// The sockets from which their answers to [`Message::List`] can be read.
+    /// Sends [`Message::List`] to each old daemon. Returns the sockets from which their lists of
+    /// connections can be read.
     pub(crate) fn request_lists(&self, service: Option<ServiceId>) -> Vec<UnixStream> {
         let request = |daemon: &OldDaemon| {
             let (reader, writer) = UnixStream::pair()?;
@@ -140,7 +147,7 @@ impl OldDaemons {
 
     fn send(&self, message: &Message) {
         for daemon in &self.daemons {
-            // Fails if it has ended or hangs.
+            // The send fails only if the old daemon has ended or hangs.
             let _ = daemon.link.send(message);
         }
     }
@@ -151,14 +158,15 @@ pub(crate) struct Replaced {
     pub(crate) link: Link,
     pub(crate) services: Vec<Service>,
     pub(crate) pools: Pools,
-    /// The launcher kills it. If its channel closed before that, it would remove the addresses.
+    /// The old guard, kept until the launcher has killed it. If its channel closed before that, it
+    /// would remove the VIPs' addresses.
     pub(crate) guard: Option<Guard>,
 }
 
 impl Replaced {
-    /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the
-    /// running daemon has ended before. `background` is dropped when the admin server has had its
-    /// time.
+    /// Runs a replaced daemon until its last connection has ended or has exceeded its service's
+    /// `drain_timeout`. Fails if the running daemon ends first. `background`, which keeps the admin
+    /// server alive, is dropped after `ADMIN_TIME`.
     pub(crate) fn finish_connections(
         mut self,
         proxy: &Proxy,
@@ -191,7 +199,7 @@ impl Replaced {
                     connections.extend((open > 0).then_some((service.id, backend, open)));
                 }
             }
-            // The next report replaces a lost one.
+            // A failed send does no harm, because the next report replaces this one.
             let _ = self.link.send(&Message::Connections(connections));
             match self.link.receive(now + REPORT_INTERVAL) {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
@@ -208,7 +216,8 @@ impl Replaced {
                 }
                 Ok((Message::Alive(alive), _)) => {
                     for (id, pool) in self.pools.iter_mut().filter(|(_, pool)| pool.closes_lost) {
-                        // A service that is gone may have another name now.
+                        // If the running daemon doesn't have this service, a reload may have
+                        // renamed it. Then the live backends of all services count.
                         let is_gone = alive.iter().all(|(service, _)| service != id);
                         let lists = alive.iter().filter(|(service, _)| is_gone || service == id);
                         pool.alive = lists
@@ -233,7 +242,7 @@ fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
         }
         socket.flush()
     };
-    // Without a thread the socket is closed, and the list is empty.
+    // If the thread can't start, the socket is closed, and the reader gets an empty list.
     let _ = thread::Builder::new().name("list".into()).spawn(write);
 }
 
@@ -243,7 +252,7 @@ pub(crate) fn read_list(
     socket: UnixStream,
     timeout: Duration,
 ) -> impl Iterator<Item = OpenConnection> {
-    // Fails only for a timeout of zero.
+    // Setting the timeout fails only if it is zero.
     let _ = socket.set_read_timeout(Some(timeout));
     BufReader::new(socket)
         .lines()

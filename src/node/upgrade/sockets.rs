@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use chinthe_config::Transport;
 use chinthe_privileged::launcher::Role;
 
-/// What a socket is for.
+/// The role of a socket that an old daemon passes to a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// A listener of one proxy worker.
@@ -24,11 +24,12 @@ pub(crate) enum Purpose {
     Instance,
     /// The connection to a still older daemon.
     OldDaemon,
-    /// Owns the spare tables of the guard or of the forwarder.
+    /// The netlink socket that owns the spare nftables tables of the guard or of the forwarder.
     SpareOwner(Role),
 }
 
-/// Sockets that are not taken are closed with this.
+/// The sockets that pass from an old daemon to a new one. Those that are never taken out are closed
+/// when this is dropped.
 #[derive(Default)]
 pub(crate) struct Sockets(Vec<(Purpose, OwnedFd)>);
 

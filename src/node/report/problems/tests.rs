@@ -210,8 +210,8 @@ impl Pair {
             .collect()
     }
 
-    /// For each of these seconds, a backend leaves so many connections without a reply, and sends so
-    /// many bytes.
+    /// Simulates traffic for `seconds`. In each second the backend leaves `unanswered` connections
+    /// without a reply, and sends `bytes`.
     fn relay(&mut self, backend: &str, seconds: u64, unanswered: u64, bytes: u64) {
         for _ in 0..seconds {
             let counted = self
