@@ -34,8 +34,8 @@ pub fn has_table_owners() -> io::Result<bool> {
 
 fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
     match try_table(table) {
-        // In a user namespace, some kernels also give this error for a rule that rewrites a packet.
-        // Only a missing capability gives it for an empty table.
+        // `EPERM` is ambiguous: in a user namespace, some kernels also return it for a rule that
+        // rewrites a packet. So try an empty table, which fails only if the capability is missing.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             try_table(|name| Batch::rewrite(Family::Ipv4, name, "")).map(|()| false)
         }

@@ -21,7 +21,7 @@ use super::replica::KernelChange;
 use super::settings::conntrack_setting;
 use super::table::{CLIENT_ENDED, ENDED};
 
-/// The kinds of messages, with `NFNL_SUBSYS_CTNETLINK` in the upper byte.
+/// The ctnetlink message types, with `NFNL_SUBSYS_CTNETLINK` in the upper byte.
 const IPCTNL_MSG_CT_NEW: u16 = 0x100;
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
@@ -53,7 +53,8 @@ const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
 const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 
-/// Without a maximum, a NAT range has one address and one port.
+/// Only the minimum of a NAT range is needed: without a maximum, the range has one address and one
+/// port.
 const CTA_NAT_V4_MINIP: u16 = 1;
 const CTA_NAT_PROTO: u16 = 3;
 const CTA_NAT_V6_MINIP: u16 = 4;
@@ -69,33 +70,37 @@ const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
-/// Accept any sequence number. This node has not seen all packets of a connection that another one
-/// has forwarded.
+/// Makes conntrack accept any TCP sequence number. A replica needs that, because this node has not
+/// seen the packets that another node has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 /// The multicast groups for new, changed and destroyed entries, as a bit mask.
 const EVENT_GROUPS: u32 = 0b111;
-/// The room for one event in a socket, in bytes. The kernel doubles it.
+/// The receive buffer space for one conntrack event, in bytes. The kernel doubles the requested
+/// size.
 const EVENT_SIZE: u64 = 672;
-/// Within these limits, the socket has room for as many events as the kernel can have entries.
-/// `conntrack -F` causes them all at once.
+/// The minimum and maximum number of conntrack events that the receive buffer holds. Between these
+/// limits it has room for one event per possible entry, because `conntrack -F` causes all of them
+/// at once.
 const EVENT_COUNT: (u64, u64) = (50_000, 400_000);
 
-/// The number of connections per request to the kernel.
+/// The maximum number of conntrack changes in one netlink request.
 pub(super) const MAX_CHANGES: usize = 200;
-/// How long the kernel keeps the entry of a silent connection, as it does by default.
+/// The timeout of an idle established connection's entry. This is the kernel's default, five days.
 pub(super) const LIFETIME: Duration = Duration::from_secs(432_000);
 
-/// How long the kernel keeps the entry of a closed connection, as it does by default.
+/// The timeout of a closed connection's entry. This is the kernel's default for `TIME_WAIT`.
 const TIME_WAIT: Duration = Duration::from_secs(120);
 
 /// The connection to the kernel's conntrack table.
 pub(super) struct Conntrack {
     requests: OwnedFd,
-    /// The port of `requests`, which the kernel names in the events that they cause.
+    /// The netlink port id of `requests`. Events carry the port id of their cause, so this process
+    /// can ignore its own changes.
     port: u32,
     events: OwnedFd,
-    /// The unsent requests of [`queue_closed`](Self::queue_closed).
+    /// The removal requests that [`queue_closed`](Self::queue_closed) has prepared and that are not
+    /// sent yet.
     removals: Vec<Vec<u8>>,
 }
 
@@ -111,21 +116,22 @@ impl Conntrack {
         })
     }
 
-    /// Follows `nf_conntrack_max`. It exists only once the kernel has loaded conntrack, and
-    /// operators raise it when the table is full.
+    /// Sizes the receive buffer for events according to `nf_conntrack_max`. Call this repeatedly:
+    /// the setting exists only once the kernel has loaded conntrack, and operators raise it when
+    /// the table is full.
     pub(super) fn resize_event_buffer(&self) {
         let count = conntrack_setting("nf_conntrack_max")
             .unwrap_or(0)
             .clamp(EVENT_COUNT.0, EVENT_COUNT.1);
         let size = (EVENT_SIZE * count) as usize;
-        // In a user namespace only the second call works, and the kernel reduces the size to
-        // `net.core.rmem_max`.
+        // Forcing the size fails in a user namespace. The ordinary call works there, but the kernel
+        // limits it to `net.core.rmem_max`.
         let _ = set_socket_recv_buffer_size_force(&self.events, size)
             .or_else(|_| set_socket_recv_buffer_size(&self.events, size));
     }
 
-    /// Passes on the waiting events that this process has not caused. Returns whether the kernel
-    /// has dropped some.
+    /// Calls `handle` for each queued conntrack event that this process has not caused. Returns
+    /// whether the kernel has dropped events.
     pub(super) fn read_events(&self, mut handle: impl FnMut(ConntrackEntry)) -> io::Result<bool> {
         read_events(&self.events, |packet| {
             let foreign = messages(packet).filter(|event| event.port != self.port);
@@ -135,8 +141,9 @@ impl Conntrack {
         })
     }
 
-    /// Reads all entries. Those of ended connections, which are most on a busy node, come only
-    /// `with_ended`. An entry that changes meanwhile can occur twice, but is not missing.
+    /// Dumps the conntrack entries. Entries of ended connections, the majority on a busy node, are
+    /// included only if `with_ended` is set. An entry that changes during the dump can occur twice,
+    /// but is never missing.
     pub(super) fn dump(&self, with_ended: bool) -> io::Result<Vec<ConntrackEntry>> {
         let marks = [(0, CLIENT_ENDED), (CLIENT_ENDED, ENDED)].into_iter();
         let mut entries = Vec::new();
@@ -168,7 +175,8 @@ impl Conntrack {
             return Ok(Vec::new());
         }
         let refused = request(&self.requests, &encode(changes))?.refused;
-        // With any other refusal the connection has ended meanwhile.
+        // Only `EEXIST` needs a repair. Any other error means that the connection has ended
+        // meanwhile.
         let existing = refused
             .into_iter()
             .filter(|(_, error)| *error == libc::EEXIST);
@@ -182,8 +190,8 @@ impl Conntrack {
         Ok(connections.collect())
     }
 
-    /// Queues the removal of the selected connections that both sides have ended. Returns false if
-    /// some have to stay, because a last acknowledgement is still due.
+    /// Queues the removal of the conntrack entries of selected connections that both sides have
+    /// closed. Returns false if some entries have to stay, because their last ACK is still due.
     pub(super) fn queue_closed(
         &mut self,
         is_selected: impl Fn(&Connection) -> bool,
@@ -206,7 +214,8 @@ impl Conntrack {
         !self.removals.is_empty()
     }
 
-    /// Sends only some of the queued removals, because the replication is more urgent.
+    /// Sends at most `MAX_CHANGES` of the queued removals, so that they don't delay the
+    /// replication, which is more urgent.
     pub(super) fn send_some_removals(&mut self) -> io::Result<()> {
         let removals = self
             .removals
@@ -217,7 +226,7 @@ impl Conntrack {
     }
 }
 
-/// Readable when an event has arrived.
+/// The socket becomes readable when a conntrack event has arrived.
 impl AsFd for Conntrack {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.events.as_fd()
@@ -229,7 +238,7 @@ impl AsFd for Conntrack {
 pub struct Entry {
     /// The addresses before and after DNAT and SNAT.
     pub connection: Connection,
-    /// How far the connection has come.
+    /// Whether the connection is opening, open or over.
     pub state: EntryState,
 }
 
@@ -240,7 +249,7 @@ pub enum EntryState {
     Opening,
     /// The connection is established.
     Open,
-    /// Both sides have ended it, or conntrack has accepted a reset.
+    /// Both sides have sent a FIN, or conntrack has accepted a reset.
     Ended,
     /// The kernel has removed the entry by itself.
     Expired,
@@ -252,7 +261,7 @@ pub enum EntryState {
 /// translated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConntrackEntry {
-    /// The addresses of the first packet.
+    /// The source and destination of the connection's first packet, before NAT.
     pub(super) key: Key,
     /// The destination after DNAT.
     pub(super) destination: SocketAddr,
@@ -261,23 +270,24 @@ pub(super) struct ConntrackEntry {
     pub(super) state: EntryState,
     /// The destination has sent a packet.
     pub(super) is_replied: bool,
-    /// One side has ended its direction, and the other one has acknowledged that. Only dumps have
-    /// this.
+    /// One side has sent a FIN, and the other side has acknowledged it (`CLOSE_WAIT`). Only entries
+    /// from a dump have this flag, not those from events.
     pub(super) is_half_closed: bool,
     /// The time until the entry expires without a packet.
     pub(super) time_left: Option<Duration>,
 }
 
 impl ConntrackEntry {
-    /// Reads an event. `None` if it is about something else, or repeats an earlier event.
+    /// Parses a conntrack event. `None` if it is not about a TCP connection, or repeats an earlier
+    /// event.
     fn of_event(event: &Message<'_>) -> Option<Self> {
         let entry = Self::read(event.body)?;
         let state = match event.kind {
             IPCTNL_MSG_CT_NEW => entry.state,
-            // The end had an event of its own. By now the same client port can have a new
-            // connection.
+            // Ignore the destruction of an entry whose end has had its own event. The same client
+            // port may have a new connection by now.
             IPCTNL_MSG_CT_DELETE if entry.state == EntryState::Ended => return None,
-            // Port 0 is the kernel's.
+            // Netlink port id 0 means that the kernel itself has removed the entry.
             IPCTNL_MSG_CT_DELETE if event.port == 0 => EntryState::Expired,
             IPCTNL_MSG_CT_DELETE => EntryState::Deleted,
             _ => return None,
@@ -285,20 +295,23 @@ impl ConntrackEntry {
         Some(Self { state, ..entry })
     }
 
-    /// Reads an entry without the netlink header.
+    /// Parses a conntrack entry from the body of a netlink message.
     pub(super) fn read(body: &[u8]) -> Option<Self> {
-        // Family, version and resource come first.
+        // Skip the four bytes of the `nfgenmsg` header: family, version and resource id.
         let entry = body.get(4..)?;
         let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
         let status = number(entry, CTA_STATUS).unwrap_or(0);
         let mark = number(entry, CTA_MARK).unwrap_or(0);
         let tcp_state = tcp_state(entry);
-        // A client's reset may be forged, so it counts only if conntrack has accepted it.
+        // The rules mark a connection as ended after both FINs or the backend's reset. A client's
+        // reset may be forged, so it counts only if conntrack has accepted it, which the state
+        // `CLOSE` shows.
         let state = if mark & ENDED == ENDED || tcp_state == Some(TCP_CONNTRACK_CLOSE) {
             EntryState::Ended
         } else if status & IPS_ASSURED == 0 || tcp_state == Some(TCP_CONNTRACK_SYN_RECV) {
-            // A new handshake through an old entry leaves it assured.
+            // `SYN_RECV` is tested too, because an entry that a new handshake reuses keeps its
+            // `IPS_ASSURED` bit.
             EntryState::Opening
         } else {
             EntryState::Open
@@ -319,8 +332,8 @@ impl ConntrackEntry {
         self.destination != self.key.frontend
     }
 
-    /// The connection, if its backend replies to the VIP. Other software, for example Docker, uses
-    /// only DNAT.
+    /// The connection, if the forwarder's rules have translated it: it has DNAT, and SNAT to the
+    /// VIP. Entries of other software, for example Docker, have only DNAT.
     pub(super) fn forwarded(&self) -> Option<Entry> {
         let Key { client, frontend } = self.key;
         let connection = Connection {
@@ -344,8 +357,8 @@ fn tcp_state(entry: &[u8]) -> Option<u8> {
         .copied()
 }
 
-/// The source and the destination of one direction. `None` if it is not TCP, or has a zone of its
-/// own.
+/// The source and the destination of one direction of an entry. `None` if it is not TCP, or is in
+/// another conntrack zone.
 fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
     let tuple =
         attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
@@ -366,8 +379,8 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
     ))
 }
 
-/// A request that removes an entry of a dump, but no newer one of the same client port. `None` if a
-/// last acknowledgement is still due.
+/// Builds the request that removes a dumped entry. It includes the entry's id, so that it can't
+/// remove a newer entry of the same client port. `None` if the connection's last ACK is still due.
 fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
     if !matches!(
@@ -382,8 +395,8 @@ fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     Some(message(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
 }
 
-/// The changes as one request. The sequence number of a change is its index. The kernel
-/// acknowledges only the last one.
+/// Encodes conntrack changes as one netlink request. Each message has its index as its sequence
+/// number, and only the last one asks for an acknowledgement.
 pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (index, change) in changes.iter().enumerate() {
@@ -416,7 +429,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     bytes
 }
 
-/// Completes the entry of a forwarded connection.
+/// Adds the attributes to `entry` that make it an established connection with DNAT and SNAT.
 fn established(entry: Attributes, connection: &Connection) -> Attributes {
     let Connection {
         client,
@@ -425,7 +438,8 @@ fn established(entry: Attributes, connection: &Connection) -> Attributes {
         source_port,
     } = *connection;
     entry
-        // The reply as it is without NAT. The kernel applies DNAT and SNAT to it.
+        // The reply tuple is given as it would be without NAT. The kernel applies DNAT and SNAT to
+        // it.
         .append(&tuple(CTA_TUPLE_REPLY, frontend, client))
         .number(CTA_STATUS, IPS_CONFIRMED | IPS_ASSURED | IPS_SEEN_REPLY)
         .append(&liberal(
@@ -469,9 +483,10 @@ fn nat_range(to: SocketAddr) -> Attributes {
         .nested(CTA_NAT_PROTO, &port)
 }
 
-/// Completes the TCP state of an entry, so that it accepts any sequence number in both directions.
+/// Wraps the `tcp` attributes in `CTA_PROTOINFO`, with the flags that make conntrack accept any
+/// sequence number in both directions.
 fn liberal(tcp: Attributes) -> Attributes {
-    // The flags, and their mask.
+    // The attribute has two bytes: the flags, and the mask of the flags to change.
     let flags = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
     let tcp = tcp
         .bytes(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &flags)

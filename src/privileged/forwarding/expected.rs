@@ -12,15 +12,18 @@ use super::protocol::{DesiredState, Frontend};
 /// How long a half-closed connection lasts without a packet, if its service sets no timeout.
 /// kube-proxy has the same time.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A packet gives a half-closed entry the kernel's timeout of 60 s, and a renewal gives it five
-/// days. An entry with more than this time left has had no packet since its renewal.
+/// Tells from its remaining time whether a half-closed entry has had a packet since the forwarder
+/// renewed it. A packet resets the timeout to the kernel's 60 s, and a renewal sets five days. So
+/// an entry with more than this time left has had no packet.
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
-/// The longest timeout of a service. A renewed entry then still has more than [`RENEWED`] left.
+/// The upper limit for a service's timeout of half-closed connections. After this long, a renewed
+/// entry still has more than [`RENEWED`] left, so it is still recognized as idle.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
-/// A replica with less time left is renewed, so that it exists at a takeover.
+/// A replicated conntrack entry with less time left than this is renewed, so that it still exists
+/// at a takeover.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
 
-/// What an entry needs.
+/// The correction of a conntrack entry that contradicts the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Repair {
     /// Remove the entry. The client's next packet passes the rules again.
@@ -30,8 +33,8 @@ pub(super) enum Repair {
 }
 
 impl DesiredState {
-    /// The frontends whose VIP this node holds. Only the holder ends connections: another node may
-    /// not reach their backend.
+    /// The frontends whose VIP this node holds. Only the holder may end connections, because
+    /// another node may be unable to reach a backend that works.
     pub(super) fn held_frontends(&self) -> impl Iterator<Item = &Frontend> {
         self.frontends
             .iter()
@@ -47,12 +50,14 @@ impl DesiredState {
         })?
     }
 
-    /// What an entry of a dump needs; `None` if it is right.
+    /// The repair that a dumped conntrack entry needs; `None` if the entry is correct.
     pub(super) fn repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
         let frontend = &self.held_frontend(entry.key.frontend);
         let is_opening = entry.state == EntryState::Opening;
         if entry.forwarded().is_none() {
-            // The entry is older than the rules. A connection that works continues.
+            // The entry was created before the NAT rules existed. Remove it only during the
+            // handshake, so that the client's next SYN reaches a backend. An established connection
+            // continues.
             return (is_opening && (*frontend)?.usable_backends().next().is_some())
                 .then_some(Repair::Remove);
         }
@@ -76,8 +81,8 @@ impl DesiredState {
         (LIFETIME.saturating_sub(time_left) > timeout).then_some(Repair::Remove)
     }
 
-    /// Whether a NAT rule of another program has got an entry that the forwarder's rules should
-    /// have. No other node can continue such a connection.
+    /// Whether another program's NAT rule has translated a connection that the forwarder's rules
+    /// should have translated. No other node can continue such a connection.
     pub(super) fn is_overridden(&self, entry: &ConntrackEntry) -> bool {
         entry.state == EntryState::Open
             && entry.has_dnat()

@@ -2,8 +2,9 @@
 //!
 //! This is no interpreter of rulesets. It takes each forward chain that drops by default, and looks
 //! for one rule that accepts a client's first packet, and one that accepts the backend's reply. It
-//! knows the conditions of the rules that `chinthe doctor` prints, and of those that ufw, firewalld and
-//! Docker begin with. It ignores the order of the rules, and all that drop only some packets.
+//! knows the conditions of the rules that `chinthe doctor` prints, and of those that ufw, firewalld
+//! and Docker begin with. It ignores the order of the rules, and all rules that drop only some
+//! packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,7 +17,7 @@ use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
 use chinthe_core::paths::addresses_at;
 
-/// The bits of `ct state`, and those of `ct status` for SNAT and DNAT.
+/// The bits of nftables' `ct state` (established, new), and those of `ct status` for SNAT and DNAT.
 pub(crate) const ESTABLISHED: u32 = 1 << 1;
 const NEW: u32 = 1 << 3;
 const TRANSLATED: u32 = 1 << 4 | 1 << 5;
@@ -24,15 +25,16 @@ const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 /// Whether a firewall lets clients through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Admission {
-    /// No rule accepts them.
+    /// No rule accepts the clients' packets.
     Dropped,
-    /// A rule may accept them. It has a condition that is not known here, such as their address.
+    /// A rule may accept the clients' packets, but has a condition that can't be evaluated here,
+    /// such as the source address.
     Uncertain,
-    /// A rule accepts them.
+    /// A rule accepts the clients' packets.
     Admitted,
 }
 
-/// The program that has made a chain, as far as the names of the chains show it.
+/// The firewall program that has created a chain, guessed from the names of the chains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants are names of programs")]
 pub enum Manager {
@@ -48,21 +50,23 @@ pub enum Manager {
 pub struct DroppingChain {
     /// Family, table and chain, as `nft` takes them.
     pub name: String,
-    /// Whose commands add a rule that lasts.
+    /// The program that manages the chain. A permanent rule has to be added with its commands.
     pub manager: Manager,
-    /// The kernel's number for `inet`, `ip` or `ip6`.
+    /// The table's address family: the kernel's number for `inet`, `ip` or `ip6`.
     pub(crate) family: u8,
-    /// The conditions of each rule that accepts, after those of the jumps that lead to it.
+    /// For each rule that accepts packets: the conditions of the jumps that lead to it, followed by
+    /// its own.
     pub(crate) accepting: Vec<Vec<Condition>>,
 }
 
-/// What a rule demands of a packet.
+/// One condition of a firewall rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Condition {
-    /// The first bytes of a field, after `mask`, are from `first` to `last`. Or they are not.
+    /// The first bytes of a field, after applying `mask`, lie between `first` and `last`. With
+    /// `is_negated` they lie outside.
     Range {
         field: Field,
-        /// Empty for all bits.
+        /// The bits to compare. An empty mask means all bits.
         mask: Vec<u8>,
         first: Vec<u8>,
         last: Vec<u8>,
@@ -87,9 +91,9 @@ pub(crate) enum Field {
     Status,
 }
 
-/// A packet of a forwarded connection.
+/// An imagined packet of a forwarded connection, against which the firewall's rules are evaluated.
 struct Packet<'a> {
-    /// The interfaces, if they are known.
+    /// The names of the input and the output interface, if they are known.
     input: Option<&'a str>,
     output: Option<&'a str>,
     backend: SocketAddr,
@@ -105,7 +109,7 @@ impl Packet<'_> {
         }) as u8
     }
 
-    /// `None` if the field differs between clients.
+    /// The bytes of a field in this packet. `None` if they are unknown, or differ between clients.
     fn field(&self, field: Field) -> Option<Vec<u8>> {
         let index = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         let name = |name: &str| [name.as_bytes(), &[0; libc::IFNAMSIZ]].concat();
@@ -158,7 +162,8 @@ impl Packet<'_> {
         }
     }
 
-    /// The result of the chain's best rule.
+    /// Whether the chain admits this packet, judged by its most permissive rule. A chain of the
+    /// other IP version admits everything.
     fn passes(&self, chain: &DroppingChain) -> Admission {
         if ![libc::NFPROTO_INET as u8, self.family()].contains(&chain.family) {
             return Admission::Admitted;
@@ -176,14 +181,14 @@ impl Packet<'_> {
     }
 }
 
-/// A chain that doesn't surely admit the clients of some backends.
+/// A firewall chain that drops, or may drop, the forwarded packets to some backends.
 #[derive(Debug)]
 pub struct Obstruction<'a> {
-    /// The chain.
+    /// The chain that is in the way.
     pub chain: &'a DroppingChain,
-    /// The worst result of these backends.
+    /// The worst result among the affected backends.
     pub admission: Admission,
-    /// The addresses of these backends.
+    /// The addresses of the affected backends.
     pub backends: Vec<SocketAddr>,
 }
 
@@ -192,18 +197,19 @@ pub struct Obstruction<'a> {
 pub struct ForwardFirewall {
     chains: Vec<DroppingChain>,
     interfaces: Vec<Interface>,
-    /// The result of each chain, by the clients' interface and the backend. Each takes some system calls.
+    /// A cache of each chain's verdict, by the clients' interface and the backend, because
+    /// computing one takes several system calls.
     results: BTreeMap<(Option<String>, SocketAddr), Vec<Admission>>,
 }
 
 impl ForwardFirewall {
-    /// Reads the chains from the kernel, which needs `CAP_NET_ADMIN`. Those of iptables-legacy are
-    /// not visible.
+    /// Reads the forward chains from the kernel, which needs `CAP_NET_ADMIN`. Chains of
+    /// iptables-legacy are not visible.
     pub fn read() -> io::Result<Self> {
         forward_rules::dropping_chains().map(Self::new)
     }
 
-    /// For chains that the forwarder has reported.
+    /// Builds the firewall's model from chains that the forwarder has reported.
     pub fn new(chains: Vec<DroppingChain>) -> Self {
         let mut firewall = Self {
             chains,
@@ -213,7 +219,8 @@ impl ForwardFirewall {
         firewall
     }
 
-    /// Has to be called when the host's addresses have changed.
+    /// Clears the cached verdicts and reads the interfaces again. Call this when the host's
+    /// addresses have changed.
     pub fn forget_routes(&mut self) {
         self.results.clear();
         if !self.chains.is_empty() {
@@ -221,8 +228,8 @@ impl ForwardFirewall {
         }
     }
 
-    /// The chains of `node`, which is this host, that may keep the clients of a service from
-    /// `backends`.
+    /// The chains on this host that drop, or may drop, a service's packets to `backends`. `node` is
+    /// this host's node name.
     pub fn obstructions(
         &mut self,
         config: &Config,
@@ -230,7 +237,8 @@ impl ForwardFirewall {
         service: &Service,
         backends: impl IntoIterator<Item = SocketAddr>,
     ) -> Vec<Obstruction<'_>> {
-        /// Backends with names can have other addresses all the time.
+        /// The cache of verdicts is cleared at this size. It would otherwise grow without bound,
+        /// because backends with DNS names can keep changing their addresses.
         const MAX_RESULTS: usize = 100_000;
 
         if self.chains.is_empty() {
@@ -242,7 +250,8 @@ impl ForwardFirewall {
         let entrances = entrances(config, node, service);
         let mut found = BTreeMap::new();
         for backend in backends {
-            // The kernel has no NAT between the IP versions.
+            // Only clients of the backend's IP version count, because the kernel has no NAT between
+            // IPv4 and IPv6.
             for (input, _) in entrances
                 .iter()
                 .filter(|(_, is_ipv4)| *is_ipv4 == backend.is_ipv4())
@@ -302,8 +311,8 @@ fn judge(
         .collect()
 }
 
-/// The interfaces on which the clients of a service arrive, each with whether they have IPv4. The
-/// interface is unknown for a VIP with a route.
+/// The interfaces on which the clients of a service arrive, each with whether those clients use
+/// IPv4. The interface is `None` for a VIP with `announce = "route"`.
 fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option<String>, bool)> {
     let mut entrances = BTreeSet::new();
     for vip in &config.vips {
@@ -328,12 +337,13 @@ fn exit(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
         "[::]:0"
     })
     .ok()?;
-    // This sends nothing, so any port will do.
+    // Connecting a UDP socket only looks up the route and sends nothing, so any port will do.
     socket.connect((destination, 9)).ok()?;
     let source = socket.local_addr().ok()?.ip();
     let has_source =
         |interface: &&Interface| interface.addresses.iter().any(|own| own.addr() == source);
-    // A former holder has the VIP on its loopback interface.
+    // If the source address is on `lo`, the real interface is unknown. That happens on a former
+    // holder, which keeps the VIP there.
     let interface = interfaces
         .iter()
         .find(has_source)

@@ -50,15 +50,16 @@ pub(super) fn allows(scope: &Scope, connection: &Connection) -> bool {
         && (has_backend(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
 }
 
-/// Only the daemon resolves names. So any other machine can be such a backend, but this host can't.
+/// Whether the configuration allows `backend` for `frontend`. The forwarder can't resolve names, so
+/// for a backend with a DNS name it accepts any address that is not on this host.
 fn has_backend(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool {
     let has_name = |port| has_at(scope, frontend, |listen| Named::DnsBackend(listen, port));
     has_at(scope, frontend, |listen| Named::Backend(listen, backend))
         || (has_name(Some(backend.port())) || has_name(None)) && !ThisHost.is_local(backend.ip())
 }
 
-/// Whether `frontend` is at a VIP, and the scope has `named` for a `listen` address that includes
-/// it.
+/// Whether `frontend` is at a configured VIP, and the scope contains `named(listen)`, where
+/// `listen` is `frontend` itself or the wildcard address with its port.
 fn has_at(scope: &Scope, frontend: SocketAddr, named: impl Fn(SocketAddr) -> Named) -> bool {
     let any = SocketAddr::new(Version::of(frontend.ip()).any_address(), frontend.port());
     scope.has(&Named::Vip(frontend.ip()))
@@ -80,7 +81,8 @@ mod tests {
             [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\nbackend = [{ name = 'a', address = '192.0.2.11:8080' }]\n";
         let (config, _) = chinthe_config::parse(text, "F").expect("it is valid");
         let scope = Scope::of([&config].into_iter());
-        // Whether the daemon may order it, and whether a peer's open connection may have it.
+        // `expected`: whether the daemon may order this backend, and whether a connection
+        // replicated from a peer may use it.
         for (frontend, backend, expected) in [
             ("192.0.2.69:80", "192.0.2.11:8080", [true, true]),
             ("192.0.2.69:80", "198.51.100.12:8080", [false, true]),

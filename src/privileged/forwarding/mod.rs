@@ -54,7 +54,7 @@ pub use self::protocol::{
     Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order,
 };
 
-// For the simulator.
+// These types are public only for the simulator.
 pub use self::conntrack::{Entry, EntryState};
 pub use self::protocol::{Change, Connection, Key, Message};
 pub use self::replica::{KernelChange, Replica};
@@ -84,7 +84,7 @@ pub fn fuzz(bytes: &[u8]) {
 pub struct Forwarder(Channel);
 
 impl Forwarder {
-    /// Starts a forwarder. Without an `owner` it has no spare table.
+    /// Starts a forwarder process. Without an `owner` it installs no spare nftables table.
     pub fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(SpareOwner(owner)) = owner {
@@ -111,13 +111,13 @@ impl Forwarder {
 
     /// Waits until the forwarder has removed its rules and has ended.
     pub fn stop(self) {
-        // Fails if the forwarder is dead.
+        // The send fails only if the forwarder is dead already.
         let _ = self.send(&Order::Stop);
         self.0.finish();
     }
 }
 
-/// Readable when the forwarder has sent a report or has ended.
+/// The socket becomes readable when the forwarder has sent a report or has ended.
 impl AsFd for Forwarder {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()

@@ -19,14 +19,16 @@ use super::reporter::Reporter;
 use super::rules::Rules;
 use super::settings::own_addresses;
 
-/// After an event the process waits this long for more events, which saves most of its work under
-/// load. So other nodes get a new connection this much later.
+/// After a conntrack event the forwarder waits this long for more, to handle them as a batch. That
+/// saves most of its work under load, and delays the replication of a new connection by this time.
 const GATHERING_TIME: Duration = Duration::from_millis(5);
-/// The longest sleep while a connection is young, or a peer has not confirmed a message.
+/// The poll timeout while work is pending: a connection is too young to be replicated, a peer has
+/// not confirmed a message, or removals are queued.
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
-/// The longest sleep with nothing to do.
+/// The poll timeout while the forwarder is idle.
 const LONG_SLEEP: Duration = Duration::from_millis(100);
-/// So many changes of the backlog are handled in one round. New connections wait meanwhile.
+/// How many conntrack changes from the backlog are sent to the kernel in one round. The replication
+/// of new connections waits meanwhile.
 const BACKLOG_PER_ROUND: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
@@ -47,10 +49,10 @@ pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Resu
 
 struct ForwarderProcess {
     channel: Channel,
-    /// Brings the scope of each reload.
+    /// The channel on which the launcher sends the new scope after each reload.
     launcher: Channel,
     scope: Scope,
-    /// Why the latest desired state is not in force.
+    /// Why the daemon's latest desired state was refused: it names something outside the scope.
     refusal: Option<Missing>,
     conntrack: Conntrack,
     rules: Rules,
@@ -67,7 +69,8 @@ impl ForwarderProcess {
                 return self.clean_up();
             }
             if !has_daemon {
-                // The next forwarder finds only what the kernel and the other nodes have.
+                // The daemon is gone. Write all pending entries to the kernel, because the next
+                // forwarder finds only what the kernel and the other nodes have.
                 self.change_kernel(usize::MAX)?;
                 return self.clean_up_after_lease();
             }
@@ -78,7 +81,8 @@ impl ForwarderProcess {
             if self.rules.maintain(desired)
                 && replica.knows_all_connections(desired.longest_lease, Instant::now())
             {
-                // Fails while the table is missing. The clients send their packets again.
+                // This fails while the nftables table is missing. It is tried again later, because
+                // the clients retransmit their packets.
                 let _ = self.rules.reset_lost(desired, |key| replica.is_lost(key));
             }
             self.change_kernel(BACKLOG_PER_ROUND)?;
@@ -95,9 +99,9 @@ impl ForwarderProcess {
         }
     }
 
-    /// Removes the rules some time after the daemon's death. Until the VIPs have left this node,
-    /// the kernel needs the rules: without them it would reset the connections. The next forwarder
-    /// replaces them.
+    /// After the daemon's death, waits for the longest lease and then removes the rules. Until the
+    /// VIPs have left this node, the kernel would reset the connections without the rules. Returns
+    /// early if another process, such as the next forwarder, changes the table.
     fn clean_up_after_lease(mut self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
@@ -139,7 +143,9 @@ impl ForwarderProcess {
         loop {
             match self.channel.receive()? {
                 Received::Messages(orders, mut attached) => {
-                    // The launcher has sent a reload's scope before the daemon has got the files.
+                    // Read the launcher's latest scope before checking the orders. The launcher
+                    // sends a reload's scope before the daemon gets the files, so it is here by
+                    // now.
                     self.scope.update(&mut self.launcher)?;
                     for order in orders {
                         self.carry_out(order, attached.take())?;
@@ -157,7 +163,7 @@ impl ForwarderProcess {
             Order::Stop => self.is_stopped = true,
             Order::UseSpareOwner => self.rules.use_spare_owner(attached),
             Order::Deliver { from, message } => {
-                // A node with another version can send something else.
+                // Ignore messages that can't be decoded: the peer may run another version.
                 for message in decode(&message).unwrap_or_default() {
                     self.reconciler
                         .handle_message(from, message, &self.scope, Instant::now());
@@ -186,7 +192,8 @@ impl ForwarderProcess {
             .reconciler
             .set_desired(desired, own_addresses(), Instant::now())
         {
-            // Before the next order: another node may ask for all connections.
+            // The frontends have changed, so read the kernel's connections before the next order.
+            // That order may be a peer's request for a bulk sync.
             self.compare()?;
         }
         Ok(())
@@ -207,7 +214,8 @@ impl ForwarderProcess {
         let began = Instant::now();
         self.conntrack.resize_event_buffer();
         self.read_events()?;
-        // The dump must not lack the entries of the backlog, which would count as expired.
+        // Write the whole backlog to the kernel first. Entries that the dump lacks would count as
+        // expired.
         self.change_kernel(usize::MAX)?;
         let dump = self.conntrack.dump(self.reconciler.replica.needs_ended())?;
         let comparison = self
@@ -230,18 +238,19 @@ impl ForwarderProcess {
             let are_all = self
                 .conntrack
                 .queue_closed(|closed| self.reconciler.replica.is_held_elsewhere(closed))?;
-            // The others get another turn after the next comparison.
+            // Entries that still wait for their last ACK are removed after the next comparison.
             self.reconciler.findings.has_unfinished_closes |= !are_all;
         }
         self.conntrack.send_some_removals()
     }
 
-    /// Carries out the waiting changes, and up to `count` changes of the backlog.
+    /// Sends the pending conntrack changes to the kernel, and up to `count` changes of the backlog.
     fn change_kernel(&mut self, count: usize) -> io::Result<()> {
         for changes in self.reconciler.take_changes(count).chunks(MAX_CHANGES) {
             let refused = self.conntrack.apply(changes)?;
             if !refused.is_empty() {
-                // The client may have begun a newer connection, which must stay.
+                // Read the events before replacing the entries that are in the way. The client may
+                // have begun a newer connection, whose entry must stay.
                 self.read_events()?;
                 let refused = self
                     .conntrack
@@ -252,7 +261,8 @@ impl ForwarderProcess {
         if !self.reconciler.port_conflicts.is_empty() && !self.reconciler.replica.has_backlog() {
             self.read_events()?;
             for changes in self.reconciler.resolve_port_conflicts().chunks(MAX_CHANGES) {
-                // A packet can begin another entry between the removal and the addition.
+                // Even this can be refused, because a packet can create another entry between the
+                // removal and the addition. The next round tries again.
                 let refused = self.conntrack.apply(changes.as_flattened())?;
                 self.reconciler.port_conflicts.extend(refused);
             }

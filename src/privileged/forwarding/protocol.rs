@@ -18,11 +18,12 @@ pub struct DesiredState {
     pub frontends: Vec<Frontend>,
     /// The interfaces of the VIPs.
     pub interfaces: BTreeSet<String>,
-    /// The own addresses of the nodes that get replicas of the connections.
+    /// The node addresses of the peers that get replicas of the connections.
     pub peers: BTreeSet<IpAddr>,
     /// The addresses of the VIPs that this node holds.
     pub held: BTreeSet<IpAddr>,
-    /// The kernel removes the addresses of a dead daemon's VIPs within this time.
+    /// The longest lifetime of a VIP's address. The kernel removes the addresses of a dead daemon
+    /// within this time.
     pub longest_lease: Duration,
 }
 
@@ -31,13 +32,13 @@ pub struct DesiredState {
 pub struct Frontend {
     /// Where clients connect.
     pub address: SocketAddr,
-    /// The backends in the order in which they get connections. One with twice the weight of
-    /// another occurs twice as often.
+    /// The round-robin cycle of the backends for new connections. A backend with twice the weight
+    /// of another occurs twice as often.
     pub backends: Vec<SocketAddr>,
     /// All backends, also those that get no new connections but may have open ones.
     pub all_backends: BTreeSet<SocketAddr>,
-    /// A backend waits for its first health check. Without `backends`, clients then get no reply
-    /// instead of a refusal, and try again.
+    /// Some backend has had no health check yet. While `backends` is empty, a client's SYN is then
+    /// dropped instead of refused, so that the client retransmits it.
     pub has_unchecked: bool,
     /// How long a half-closed connection lasts without a packet; `None` for the default.
     pub timeout: Option<Duration>,
@@ -70,39 +71,42 @@ impl Frontend {
     }
 }
 
-/// A message from the daemon.
+/// A message from the daemon to the forwarder.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Order {
     /// Replace the desired state.
     SetDesiredState(DesiredState),
-    /// A message of another node's forwarder.
+    /// A replication message that the daemon has received from another node's forwarder.
     Deliver {
-        /// The node's own address.
+        /// The address of the sending node.
         from: IpAddr,
         /// Encoded [`Message`]s.
         message: Vec<u8>,
     },
     /// Remove the rules and end. The VIPs have left this node.
     Stop,
-    /// The socket of the [`SpareOwner`](crate::guard::SpareOwner) is attached.
+    /// Use the attached socket of the [`SpareOwner`](crate::guard::SpareOwner) for the spare
+    /// nftables table.
     UseSpareOwner,
 }
 
-/// A message from the forwarder.
+/// A message from the forwarder to the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForwarderReport {
     /// Send this message to the forwarder of another node.
     Send {
-        /// The node's own address.
+        /// The address of the receiving node.
         to: IpAddr,
         /// An encoded [`Message`], which the daemon does not read.
         message: Vec<u8>,
     },
-    /// The state: after each change, and every second while connections come and go.
+    /// The forwarder's state. It is sent after each change, but at most twice a second if only
+    /// numbers have changed.
     State(ForwarderState),
-    /// Sent once a second.
+    /// Shows that the forwarder doesn't hang. Sent once a second.
     Heartbeat,
-    /// The forward chains of the host's firewall that drop by default: at first, and after each change.
+    /// The forward chains of the host's firewall that drop by default. Sent at the start and after
+    /// each change.
     Firewall(Vec<DroppingChain>),
 }
 
@@ -124,7 +128,7 @@ pub struct ForwarderState {
     pub counts: Vec<Count>,
 }
 
-/// What the kernel needs to forward.
+/// The reason why the kernel can't forward, such as a missing setting or module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Missing {
     /// Why the kernel does not forward.
@@ -134,7 +138,7 @@ pub struct Missing {
 }
 
 impl Missing {
-    /// Before the first report of the forwarder.
+    /// The reason that is shown until the forwarder's first report.
     pub fn starting() -> Self {
         Self {
             reason: "the forwarder has just started".into(),
@@ -148,9 +152,9 @@ impl Missing {
 pub struct Count {
     /// Where the clients connect.
     pub frontend: SocketAddr,
-    /// Where the kernel sends them.
+    /// The backend to which the kernel sends the connections.
     pub backend: SocketAddr,
-    /// Connections that are open. They are replicas if another node holds the frontend's VIP.
+    /// The number of open connections. They are replicas if another node holds the frontend's VIP.
     pub open: u64,
     /// Connections that began on this node since the previous report.
     pub begun: u64,
@@ -165,12 +169,14 @@ pub struct Connection {
     pub frontend: SocketAddr,
     /// The backend's address and port.
     pub backend: SocketAddr,
-    /// The backend sees the VIP as its client, with this port.
+    /// The source port after SNAT. The backend sees the VIP with this port as its client.
     pub source_port: u16,
 }
 
 impl Connection {
-    /// The key of an entry that has the backend's packets, whichever side has begun it.
+    /// The key of the connection's reply direction, from the backend to the VIP and the SNAT port.
+    /// It finds the conntrack entry that gets the backend's packets, whichever side has created
+    /// that entry.
     pub(super) fn reply_key(&self) -> Key {
         let frontend = SocketAddr::new(self.frontend.ip(), self.source_port);
         Key {
@@ -179,7 +185,7 @@ impl Connection {
         }
     }
 
-    /// What distinguishes this connection from all others.
+    /// The client's and the frontend's address, which identify the connection.
     pub fn key(&self) -> Key {
         Key {
             client: self.client,
@@ -196,7 +202,8 @@ pub struct Key {
 }
 
 impl Key {
-    /// The key of an entry that a packet from the frontend to the client has begun.
+    /// The key with client and frontend swapped. It finds a conntrack entry that a packet from the
+    /// frontend to the client has created.
     pub(super) fn reversed(self) -> Self {
         Self {
             client: self.frontend,
@@ -205,10 +212,10 @@ impl Key {
     }
 }
 
-/// A change of a node's connections.
+/// One item in the replication stream from a node to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// The node holds the VIPs with these addresses, and no others.
+    /// The sender now holds the VIPs with these addresses, and no others.
     Held(BTreeSet<IpAddr>),
     /// A bulk sync begins: all connections that the node has follow.
     Begin,
@@ -216,7 +223,8 @@ pub enum Change {
     Open(Connection),
     /// A connection has ended.
     Closed(Key),
-    /// The bulk sync ends. The VIPs that the node holds have no other connections.
+    /// The bulk sync is complete: the VIPs that the sender holds have no other connections than
+    /// those sent.
     Complete,
 }
 
@@ -225,28 +233,30 @@ pub enum Change {
 pub enum Message {
     /// Begin a stream.
     Start {
-        /// An id that the recipient of the changes has not used before.
+        /// The recipient of the changes asks the sender to begin a stream, starting with a bulk
+        /// sync.
         stream: u64,
     },
-    /// A confirmation.
+    /// The recipient of the changes confirms the messages that have arrived.
     Next {
         /// The id from `Start`.
         stream: u64,
-        /// All messages before this one have arrived.
+        /// All messages with a lower number have arrived.
         number: u64,
     },
-    /// The sender has no such stream.
+    /// The sender's reply to a `Next` for a stream that it doesn't have, for example after a
+    /// restart.
     Unknown {
         /// The id from `Next`.
         stream: u64,
     },
-    /// A part of a stream.
+    /// One numbered message of a stream, with changes of connections.
     Changes {
         /// The id from `Start`.
         stream: u64,
         /// The position in the stream, from 0.
         number: u64,
-        /// In the order in which they happened.
+        /// The changes, in the order in which they happened.
         changes: Vec<Change>,
     },
 }

@@ -19,51 +19,56 @@ use super::limits;
 use super::protocol::{Change, Connection, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
-/// The shortest and the longest time between two comparisons without a cause. The kernel keeps a
-/// half-closed entry for 60 s.
+/// The shortest and the longest interval of the periodic comparison with a conntrack dump. It has
+/// to stay below the 60 s for which the kernel keeps a half-closed entry.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
-/// Within these limits, the time between two comparisons is so many times the duration of the last
-/// one.
+/// The interval between two periodic conntrack dumps is this many times the duration of the last
+/// one, within `COMPARE_INTERVAL`.
 const COMPARE_FACTOR: u32 = 100;
-/// The same factor for comparisons after conntrack events, which other programs can cause at any
-/// rate.
+/// After lost events or deleted entries, the next dump waits only this many times the duration of
+/// the last one. The wait is needed because other programs can cause such events at any rate.
 const URGENT_COMPARE_FACTOR: u32 = 5;
 
-/// The connections, what the daemon asks for, and what follows from both.
+/// Decides which conntrack entries to change, from the known connections and the daemon's desired
+/// state.
 pub(super) struct Reconciler {
     pub(super) replica: Replica,
-    /// Changed only by [`set_desired`](Self::set_desired).
+    /// The daemon's desired state. Change it only with [`set_desired`](Self::set_desired).
     pub(super) desired: DesiredState,
     /// The addresses of this host at the last order or comparison.
     own_addresses: BTreeSet<IpAddr>,
     compare_at: Instant,
-    /// The time of the next comparison if the findings are urgent.
+    /// The earlier time of the next comparison, which applies if events were lost or entries were
+    /// deleted.
     urgent_compare_at: Instant,
     pub(super) findings: Findings,
-    /// The overridden frontend at the last comparison.
+    /// A frontend whose connections another program's NAT rule had translated at the last
+    /// comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold
     /// any more.
     pub(super) has_closed_connections: bool,
-    /// The connections that the kernel has refused twice. Another client has got the source port,
-    /// or a backend's packet has begun an entry before the rules existed.
+    /// The connections whose conntrack entry the kernel has refused twice. Another client has got
+    /// the source port, or a backend's packet has created an entry before the rules existed.
     pub(super) port_conflicts: Vec<Connection>,
 }
 
-/// What the kernel has shown since the last comparison.
+/// What conntrack has shown since the last comparison with a dump.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// There were too many events, and some are lost.
+    /// The kernel has dropped conntrack events because the socket's buffer was full.
     pub(super) has_lost_events: bool,
     /// Another program has deleted the entry of an open connection.
     has_deletions: bool,
-    /// A connection through another node's VIP was still waiting for its last acknowledgement.
+    /// The entry of a closed connection through another node's VIP could not be removed yet,
+    /// because its last ACK was still due.
     pub(super) has_unfinished_closes: bool,
-    /// See [`ForwarderState::overridden`](super::ForwarderState::overridden).
+    /// A frontend with connections that a NAT rule of another program has translated.
     overridden: Option<SocketAddr>,
 }
 
-/// A comparison that waits for the events from the time of its dump.
+/// A comparison with a conntrack dump that is half done: the events from the time of the dump still
+/// have to be read.
 pub(super) struct Comparison {
     began: Instant,
     findings: Findings,
@@ -104,7 +109,8 @@ impl Reconciler {
         self.replica.set_held(&desired.held, now);
 
         if !self.desired.held.is_subset(&desired.held) {
-            // The entries are replicas now, but have the timeouts of their last packets. More are
+            // This node has released a VIP. Its entries are replicas now, but still have the
+            // timeouts that their last packets set. Compare after a delay, because more packets are
             // on their way.
             self.has_closed_connections = true;
             self.compare_at = now + RESYNC_DELAY;
@@ -153,7 +159,8 @@ impl Reconciler {
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
         if self.replica.has_backlog() {
-            // The backlog need not end: another program can flush again and again.
+            // Postpone the comparison while there is a backlog, but not for ever: another program
+            // can flush conntrack again and again.
             return now >= self.compare_at + COMPARE_INTERVAL.0;
         }
         let is_urgent = self.findings.has_lost_events || self.findings.has_deletions;
@@ -186,8 +193,8 @@ impl Reconciler {
         }
         for Entry { connection, .. } in &forwarded {
             if self.is_local_client_of_another_holder(connection) {
-                // The holder's replies can have begun a second entry, which got another port
-                // because of the first.
+                // Remove the entry in both directions. The holder's replies can have created a
+                // second entry, which got another port because the first one existed.
                 self.replica.remove_entry(connection.key());
                 self.replica.remove_entry(connection.key().reversed());
             }
@@ -206,8 +213,9 @@ impl Reconciler {
             findings,
             missing,
         } = comparison;
-        // A missing entry has no conntrack event. After other deletions it counts as deleted, and
-        // is added again.
+        // No event has explained why these entries are missing. If another program has deleted
+        // entries, assume that it has deleted these too, so that they are added again. Otherwise
+        // they have expired.
         let has_deletions = findings.has_deletions || self.findings.has_deletions;
         let state = if has_deletions {
             EntryState::Deleted
@@ -226,14 +234,14 @@ impl Reconciler {
             began + (time * COMPARE_FACTOR).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
     }
 
-    /// The packets of such a client have to reach the holder as they are, so this host must have no
-    /// NAT entry.
+    /// Whether the client runs on this host while another node holds the VIP. Its packets have to
+    /// reach the holder untranslated, so this host must have no NAT entry for the connection.
     fn is_local_client_of_another_holder(&self, connection: &Connection) -> bool {
         self.own_addresses.contains(&connection.client.ip())
             && self.replica.is_held_elsewhere(connection)
     }
 
-    /// The waiting changes, and up to `count` changes of the backlog.
+    /// Takes the pending conntrack changes, and up to `count` changes of the backlog.
     pub(super) fn take_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = self.replica.take_kernel_changes(count);
         changes.retain(|change| match change {
@@ -243,8 +251,9 @@ impl Reconciler {
         changes
     }
 
-    /// The second attempt for connections that the kernel has refused. It has an entry of an
-    /// earlier connection, or one that forged packets have closed.
+    /// The second attempt for connections whose entry the kernel has refused: remove the entry that
+    /// is in the way, then add again. That entry is of an earlier connection, or forged packets
+    /// have closed it.
     pub(super) fn replace_entries(&self, refused: &[Connection]) -> Vec<KernelChange> {
         let open = refused
             .iter()
@@ -258,7 +267,8 @@ impl Reconciler {
         .collect()
     }
 
-    /// The changes that give each source port to the connection that may use it. This reads all
+    /// Resolves conflicts over SNAT source ports. For each connection that may keep its port,
+    /// returns the changes that remove the entries in the way and add its own. This scans all
     /// connections.
     pub(super) fn resolve_port_conflicts(&mut self) -> Vec<[KernelChange; 3]> {
         let mut conflicts = std::mem::take(&mut self.port_conflicts);
@@ -288,7 +298,8 @@ mod tests {
         ([192, 0, 2, host], port).into()
     }
 
-    /// A connection of the client with this host number. All have the same source port.
+    /// A connection of the client with this host number. All these connections have the same SNAT
+    /// source port.
     fn connection(client: u8) -> Connection {
         let frontend = address(69, 80);
         let backend = address(11, 80);
@@ -418,7 +429,8 @@ mod tests {
                 .knows_all_connections(lease, now + 66 * SECOND)
         );
         assert!(reconciler.replica.is_lost(unknown));
-        // After `conntrack -F` the packets of this connection are unknown to the kernel, too.
+        // After `conntrack -F` the kernel doesn't know this connection, but the forwarder does, so
+        // it must not count as lost.
         reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
         assert!(!reconciler.replica.is_lost(connection(1).key()));
     }

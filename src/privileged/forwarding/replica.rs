@@ -19,24 +19,26 @@ use super::protocol::{Change, Connection, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use chinthe_core::Transfers;
 
-/// The last changes of a failed holder may have reached only some nodes. So its successor sends all
-/// connections again, after this time, when none of these changes is on its way any more.
+/// How long after a takeover the new holder sends a bulk sync. The last changes of the failed
+/// holder may have reached only some nodes, and after this time none of them is on its way any
+/// more.
 pub(super) const RESYNC_DELAY: Duration = Duration::from_millis(500);
-/// A holder sends a connection to the other nodes at this age.
+/// A holder replicates a connection only when it is this old. Many connections end sooner, and then
+/// cost no messages.
 const REPLICATION_AGE: Duration = Duration::from_millis(30);
-/// A peer's bulk sync can lack the connections of this time before its arrival: they were on their
-/// way, or the peer's forwarder was being replaced.
+/// A peer's bulk sync can lack connections that began within this time before it arrived: they were
+/// still on their way to the peer, or its forwarder was being replaced.
 const BULK_SYNC_LAG: Duration = Duration::from_secs(2);
-/// For this time after its start, the forwarder of a holder accepts connections from the other
-/// nodes that its kernel lacks.
+/// For this time after its start, a holder's forwarder restores connections that its kernel lacks
+/// from the replicas of the other nodes.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
-/// For this time after a release, a node still reports the ends of its connections: it reads the
-/// last conntrack events late, and the ring passes it some more packets. It also reports its hold
-/// to peers that it couldn't reach meanwhile.
+/// For this time after releasing a VIP, a node still reports the ends of its connections, because
+/// it reads the last conntrack events late and the ring passes it some more packets. It also tells
+/// peers that reconnect in this time that it has held the VIP.
 const RELEASE_TIME: Duration = Duration::from_secs(5);
 
-/// What the kernel has to change.
+/// A change of one conntrack entry in this node's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
@@ -52,7 +54,7 @@ pub enum KernelChange {
 }
 
 impl KernelChange {
-    /// The connection that changes.
+    /// The key of the conntrack entry that changes.
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) => connection.key(),
@@ -64,13 +66,16 @@ impl KernelChange {
     }
 }
 
-/// The connections, and the streams of their changes from and to other nodes.
+/// This node's table of all forwarded connections in the cluster, and the replication streams from
+/// and to its peers.
 #[derive(Default)]
 pub struct Replica {
     open: HashMap<Key, Known>,
-    /// The young connections with their start, the oldest first. Some have ended.
+    /// The connections that are too young to be replicated, with their start times, oldest first.
+    /// Some of them may have ended already.
     young: VecDeque<(Instant, Key)>,
-    /// By frontend and backend. `open` includes the replicas of other nodes' connections.
+    /// The numbers of connections by frontend and backend. `Count::open` includes the replicas of
+    /// other nodes' connections.
     counts: BTreeMap<(SocketAddr, SocketAddr), Count>,
     peers: BTreeMap<IpAddr, Peer>,
     /// Where clients connect to the services that the kernel forwards.
@@ -82,32 +87,36 @@ pub struct Replica {
     released: BTreeMap<IpAddr, Instant>,
     /// When this node last took a VIP.
     taken_at: Option<Instant>,
-    /// When this node sends its connections again, because it has taken a VIP.
+    /// When this node sends a bulk sync of its connections to all peers, usually because it has
+    /// taken a VIP.
     bulk_sync_at: Option<Instant>,
-    /// A holder has begun its first bulk sync to this node, and no bulk sync has ended since. If
-    /// this node has to take a VIP now, the other nodes have more connections.
+    /// This node is still receiving its first bulk sync from a holder. If it has to take a VIP now,
+    /// the other nodes know connections that it doesn't.
     lacks_connections: bool,
-    /// The kernel's first dump has arrived. An earlier forwarder has counted the connections in
-    /// that one.
+    /// The first conntrack dump has been read. The connections in that dump don't count as begun,
+    /// because an earlier forwarder has counted them.
     has_dump: bool,
     recovery: Option<Recovery>,
-    /// Counts the steps of bulk syncs.
+    /// A counter that rises whenever a bulk sync makes progress, so that the core can tell a slow
+    /// one from a stuck one.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// The *backlog* consists of this queue and the next one. A flush and a takeover need a change
-    /// of each entry, which can take seconds, so the kernel gets some at a time. Missing entries
-    /// come first: their clients wait.
+    /// Connections whose conntrack entry has to be added again. This queue and `moved` are the
+    /// *backlog*: after a flush or a takeover every entry needs a change, which can take seconds,
+    /// so the kernel gets some at a time. Missing entries come first, because their clients wait.
     missing: VecDeque<Connection>,
-    /// The connections that have moved.
+    /// Connections whose VIP has moved between nodes. Their entries have to be changed to accept
+    /// any sequence number.
     moved: VecDeque<Key>,
     replies: Vec<(IpAddr, Message)>,
 }
 
-/// The first seconds of a forwarder on a holder. No forwarder has seen whether another program
-/// removed entries before its start.
+/// The first seconds of a new forwarder on a holder. Another program may have deleted conntrack
+/// entries while no forwarder ran, so these are restored from the peers.
 struct Recovery {
     until: Instant,
-    /// The connections that are known to have ended. The other nodes may still have them.
+    /// The connections that are known to have ended. They must not be restored, although the peers
+    /// may still have them.
     ended: HashSet<Key>,
 }
 
@@ -115,9 +124,9 @@ struct Recovery {
 #[derive(Clone, Copy)]
 struct Known {
     connection: Connection,
-    /// When this node's kernel has established it; `None` for a replica.
+    /// When this node's kernel has established the connection; `None` for a replica.
     began: Option<Instant>,
-    /// The other nodes don't have it yet.
+    /// The connection has not been sent to the other nodes yet.
     is_young: bool,
     /// The forwarder has restarted the entry's timeout, as the connection's holder or former
     /// holder.
@@ -134,8 +143,8 @@ impl Known {
         }
     }
 
-    /// Whether this node's kernel has established the connection so recently that a bulk sync of
-    /// that time may lack it.
+    /// Whether this node's kernel has established the connection so recently that a bulk sync which
+    /// began at `bulk_sync` may lack it.
     fn is_newer_than(&self, bulk_sync: Instant) -> bool {
         self.began
             .is_some_and(|began| began + BULK_SYNC_LAG > bulk_sync)
@@ -143,19 +152,21 @@ impl Known {
 }
 
 struct Peer {
-    /// `None` until the peer asks for it.
+    /// The stream of this node's changes to the peer. `None` until the peer asks for one.
     outgoing: Option<Outgoing>,
     incoming: Incoming,
     /// The addresses of the VIPs that the peer holds.
     held: BTreeSet<IpAddr>,
-    /// When the arriving bulk sync began, and its connections.
+    /// While a bulk sync from the peer is arriving: when it began, and the connections that it has
+    /// had so far.
     synced: Option<(Instant, BTreeSet<Key>)>,
-    /// A bulk sync has arrived.
+    /// A complete bulk sync from the peer has arrived.
     is_complete: bool,
 }
 
 impl Replica {
-    /// Sets the other nodes. `random` returns the ids of their streams.
+    /// Sets the peers with which connections are replicated. `random` returns the id for a new
+    /// incoming stream.
     pub fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
@@ -176,8 +187,8 @@ impl Replica {
         if frontends == self.frontends {
             return false;
         }
-        // Replicas stay until the holder ends them, because its configuration may still have the
-        // service.
+        // Only the holder closes the connections of a removed frontend. Other nodes keep their
+        // replicas, because the holder's configuration may still have the service.
         let is_removed = |key: &&Key| {
             self.holds(**key)
                 && self.frontends.contains(&key.frontend)
@@ -231,13 +242,15 @@ impl Replica {
                 );
             }
             _ if !self.has(&connection) => {}
-            // The client uses its port again, before the former holder has reported the end.
+            // A new handshake on a known connection means that the client has reused its port,
+            // before the former holder has reported the end of the old connection.
             EntryState::Opening if is_held => self.close_everywhere(key),
             EntryState::Opening => {}
             EntryState::Ended if is_held || self.has_just_forwarded(key) => self.close_ended(key),
             EntryState::Expired if is_held => self.close_ended(key),
-            // A replica sees no packets of its connection. It expires although the connection
-            // continues, and only forged packets can end it.
+            // The connection continues, so add its entry again. Either another program has deleted
+            // the entry, or it is a replica. A replica sees no real packets, so it expires by
+            // itself, and only forged packets can end it.
             EntryState::Ended | EntryState::Expired | EntryState::Deleted => {
                 self.missing.push_back(connection);
             }
@@ -252,21 +265,21 @@ impl Replica {
 
     /// Ends a connection on all nodes, because it has ended in this node's kernel.
     fn close_ended(&mut self, key: Key) {
-        // The forwarder reads the event of the end late, so it may have renewed an entry that was
-        // closed already. That entry would keep its source port for days.
+        // The forwarder may have renewed the entry after it had closed, because it reads the events
+        // late. Shorten its timeout again, or it would occupy its source port for days.
         if self.open.get(&key).is_some_and(|known| known.is_renewed) {
             self.kernel_changes.push(KernelChange::Expire(key));
         }
         self.close_everywhere(key);
     }
 
-    /// Whether the next dump has to include the connections that have ended.
+    /// Whether the next conntrack dump has to include ended connections. Only a holder's first dump
+    /// does, so that the recovery doesn't restore them.
     pub(super) fn needs_ended(&self) -> bool {
         !self.has_dump && !self.held.is_empty()
     }
 
-    /// Handles the kernel's dump of all connections that have not ended. Returns the connections
-    /// that it lacks.
+    /// Handles a conntrack dump. Returns the known open connections that the dump lacks.
     ///
     /// The kernel may have sent an event with the reason meanwhile. So the caller handles the
     /// waiting events, and then each of these connections as expired or deleted.
@@ -285,7 +298,8 @@ impl Replica {
         }
         let had_dump = std::mem::replace(&mut self.has_dump, true);
         for Entry { connection, .. } in in_state(EntryState::Open) {
-            // On a node without the VIP, an earlier forwarder has added the entry.
+            // On a node without the VIP the entry is a replica, which an earlier forwarder has
+            // added. So it has no start time.
             let began = self.holds(connection.key()).then_some(now);
             self.begin(Known::new(*connection, began), had_dump && began.is_some());
         }
@@ -309,8 +323,8 @@ impl Replica {
         self.holds(key) && !self.open.contains_key(&key)
     }
 
-    /// Whether no other node can still send this holder a connection. A former holder that has
-    /// paused can do so until its `lease` has ended.
+    /// Whether this holder can be sure to know all connections, so that it may reset unknown ones.
+    /// A former holder that was paused can still send connections until its `lease` has ended.
     pub(super) fn knows_all_connections(&self, lease: Duration, now: Instant) -> bool {
         self.taken_at.is_some_and(|at| now >= at + lease)
             && !self.held.is_empty()
@@ -323,10 +337,11 @@ impl Replica {
         !self.holds(connection.key()) && self.frontends.contains(&connection.frontend)
     }
 
-    /// The connection that may use the [source port](Connection::reply_key) of each of these. While
-    /// an entry is missing, a new client can get its port.
+    /// For the [SNAT source port](Connection::reply_key) of each of these connections, the
+    /// connection that may keep it. Two can have the same port, because a new client can get it
+    /// while an entry is missing.
     ///
-    /// The newest one keeps it, because a backend accepts it only if the older connection has
+    /// The newest connection keeps the port, because a backend accepts it only if the older one has
     /// ended.
     pub(super) fn port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
         let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
@@ -341,12 +356,13 @@ impl Replica {
             .collect()
     }
 
-    /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted
-    /// it yet.
+    /// Stores a connection from this node's kernel, unless it is known already, and schedules its
+    /// replication. With `is_new` it counts as begun, because no node has counted it yet.
     fn begin(&mut self, known: Known, is_new: bool) {
         let connection = known.connection;
         let key = connection.key();
-        // Other software on this host translates addresses, too.
+        // Ignore connections to other addresses than the frontends: other software on this host
+        // uses NAT too.
         if self.has(&connection) || !self.frontends.contains(&key.frontend) {
             return;
         }
@@ -359,7 +375,7 @@ impl Replica {
         }
     }
 
-    /// Sends the young connections that have begun until then.
+    /// Replicates the young connections that began at or before `until`.
     fn send_young(&mut self, until: Instant) {
         while let Some((began, key)) = self
             .young
@@ -399,13 +415,15 @@ impl Replica {
                     .as_ref()
                     .is_none_or(|outgoing| outgoing.stream != stream)
                 {
-                    // After a split brain, the remaining holder has to learn that its connections
-                    // have moved. This node has yielded before the stream begins.
+                    // Begin the stream with the VIPs that this node has just released. After a
+                    // split brain this node has yielded before the stream begins, and the remaining
+                    // holder still has to learn that its connections have moved.
                     let mut changes = vec![Change::Held(self.released.keys().copied().collect())];
                     changes.extend(bulk_sync(&self.held, &self.open));
                     peer.outgoing = Some(Outgoing::new(stream, changes));
-                    // The peer has probably started again. It sends no connection until this node
-                    // asks for a new stream.
+                    // A peer that asks for a new stream has probably restarted, and has lost its
+                    // stream to this node too. Confirm at once, so that this node learns of that
+                    // and asks for a new one.
                     peer.incoming.confirm_now();
                 }
             }
@@ -430,8 +448,8 @@ impl Replica {
         }
     }
 
-    /// Whether this node or a peer that has sent its connections holds the VIP with this address.
-    /// The holder's connections count.
+    /// Whether the VIP's holder has provided its connections, which are authoritative. The holder
+    /// is this node, or a peer whose bulk sync is complete.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip) && !self.lacks_connections
             || self
@@ -465,7 +483,9 @@ impl Replica {
                     keys.insert(key);
                     *began
                 });
-                // The connection may have ended while the peer's forwarder did not run.
+                // Don't trust a bulk sync from a node that doesn't hold the VIP, except during
+                // recovery. The connection may have ended while that peer's forwarder was not
+                // running.
                 if bulk_sync.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip)
                 {
                     return self.recover(connection);
@@ -480,14 +500,15 @@ impl Replica {
                 if !self.open.get(&key).is_some_and(stays) {
                     self.add_replica(connection);
                     if is_held && bulk_sync.is_none() {
-                        // This node's last bulk sync may have removed the connection from a third
-                        // node.
+                        // This holder has learned of the connection late. Its last bulk sync lacked
+                        // it, and so may have removed it from a third node. Schedule another one.
                         self.bulk_sync_at.get_or_insert(now + RESYNC_DELAY);
                     }
                 }
             }
             Change::Closed(key) => {
-                // The former holder means an earlier connection of the same client port.
+                // Ignore the close if this holder has only just established the connection: the
+                // former holder then means an earlier connection from the same client port.
                 let began = self.open.get(&key).and_then(|known| known.began);
                 if !(self.holds(key) && began.is_some_and(|began| now < began + RESYNC_DELAY)) {
                     self.remove_replica(key);
@@ -499,8 +520,9 @@ impl Replica {
                 };
                 peer.is_complete = true;
                 if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
-                    // Its earlier bulk syncs have removed the missing connections from the other
-                    // nodes.
+                    // This node took the VIP before it had all connections, so its earlier bulk
+                    // syncs have removed the missing ones from the other nodes. Send a complete one
+                    // now.
                     self.bulk_sync_at.get_or_insert(now);
                 }
                 let is_absent = |known: &Known| {
@@ -510,7 +532,8 @@ impl Replica {
                 };
                 let mut absent: Vec<Known> =
                     self.open.values().copied().filter(is_absent).collect();
-                // The simulator needs the same order in each run.
+                // Sort, because the order of a `HashMap` is random and the simulator has to be
+                // deterministic.
                 absent.sort_unstable_by_key(|known| known.connection);
                 for known in absent {
                     if known.is_newer_than(began) {
@@ -523,7 +546,8 @@ impl Replica {
         }
     }
 
-    /// Adds a connection that was lost in this holder's kernel before the forwarder started.
+    /// Restores a connection from a peer's replica, if its entry was deleted from this holder's
+    /// kernel before the forwarder started.
     fn recover(&mut self, connection: Connection) {
         let key = connection.key();
         let may_be_open = self
@@ -532,12 +556,13 @@ impl Replica {
             .is_some_and(|recovery| !recovery.ended.contains(&key));
         if may_be_open && self.is_lost(key) {
             self.add_replica(connection);
-            // This node's bulk sync may have removed it from the other nodes.
+            // Send the connection to all peers, because this node's bulk sync lacked it and may
+            // have removed it there.
             self.send_to_peers(&Change::Open(connection));
         }
     }
 
-    /// The messages to send now.
+    /// The replication messages that are due now, each with the address of its recipient.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
         self.released.retain(|_, at| now < *at + RELEASE_TIME);
@@ -561,27 +586,30 @@ impl Replica {
                         .map(|message| (*address, message)),
                 );
             }
-            // The peer gets a bulk sync instead.
+            // Drop the stream to a peer that is too far behind. The peer then asks for a new
+            // stream, which begins with a bulk sync.
             peer.outgoing.take_if(|outgoing| outgoing.is_too_long());
         }
         messages
     }
 
-    /// What the kernel has to change since the last call, and up to `count` changes of the backlog.
+    /// Takes the conntrack changes that have come up since the last call, and up to `count` changes
+    /// of the backlog.
     pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = std::mem::take(&mut self.kernel_changes);
         let missing = std::iter::from_fn(|| self.missing.pop_front()).map(KernelChange::Add);
         let moved =
             std::iter::from_fn(|| self.moved.pop_front()).map(KernelChange::AcceptAnySequence);
         let waiting: Vec<KernelChange> = missing.chain(moved).take(count).collect();
-        // The client may have used its port again meanwhile.
+        // Don't expire or remove an entry whose client has meanwhile reused its port for a new
+        // connection.
         changes.retain(|change| match change {
             KernelChange::Expire(key) => !self.open.contains_key(key),
             KernelChange::Remove(key) => !self.open.get(key).is_some_and(|known| known.is_young),
             _ => true,
         });
         for change in waiting {
-            // The connection may have ended meanwhile.
+            // Skip a change from the backlog if its connection has ended meanwhile.
             match (change, self.open.get_mut(&change.key())) {
                 (KernelChange::Add(connection), Some(known)) if known.connection == connection => {}
                 (KernelChange::AcceptAnySequence(_), Some(known)) => known.is_renewed = true,
@@ -592,12 +620,13 @@ impl Replica {
         changes
     }
 
-    /// Whether changes are left for later calls.
+    /// Whether conntrack changes are left for later calls of `take_kernel_changes`.
     pub(super) fn has_backlog(&self) -> bool {
         !self.missing.is_empty() || !self.moved.is_empty()
     }
 
-    /// With which peers all connections are exchanged.
+    /// The state of the bulk syncs: from which peers one has arrived, and which peers have
+    /// confirmed this node's connections.
     pub fn bulk_syncs(&self, now: Instant) -> Transfers {
         let select = |is_selected: &dyn Fn(&Peer) -> bool| {
             self.peers
@@ -627,7 +656,7 @@ impl Replica {
 
     /// Removes all connections from this node's kernel. The other nodes keep them.
     pub(super) fn remove_all(&mut self) {
-        // This replaces the waiting changes, which could add entries again.
+        // Overwrite the pending changes instead of appending, because they could add entries again.
         self.kernel_changes = self
             .open
             .drain()
@@ -641,7 +670,8 @@ impl Replica {
         self.streams().map(Outgoing::unconfirmed).max().unwrap_or(0)
     }
 
-    /// Whether a connection may still be young.
+    /// Whether some connections may still wait for their replication, because they are younger than
+    /// `REPLICATION_AGE`.
     pub(super) fn has_young(&self) -> bool {
         !self.young.is_empty()
     }
@@ -650,14 +680,15 @@ impl Replica {
         self.counts.values().copied().collect()
     }
 
-    /// The daemon has got the [`counts`](Self::counts). Only those with open connections stay,
-    /// because a backend's name can have new addresses again and again.
+    /// Resets the numbers of begun connections after the daemon has got the
+    /// [`counts`](Self::counts). Backends without open connections are dropped, because a DNS name
+    /// can keep resolving to new addresses.
     pub(super) fn restart_counts(&mut self) {
         self.counts.retain(|_, count| count.open > 0);
         self.counts.values_mut().for_each(|count| count.begun = 0);
     }
 
-    /// Replaces the connection with the same client and frontend.
+    /// Stores a connection, in place of any other with the same client and frontend.
     fn insert(&mut self, known: Known) {
         self.forget(known.connection.key());
         self.open.insert(known.connection.key(), known);
@@ -690,7 +721,7 @@ impl Replica {
         }
     }
 
-    /// A connection of this node has ended.
+    /// Forgets a connection that has ended on this node, and tells the peers if it was replicated.
     fn close_everywhere(&mut self, key: Key) {
         if self.forget(key).is_some_and(|known| !known.is_young) {
             if let Some(recovery) = &mut self.recovery {
@@ -700,7 +731,7 @@ impl Replica {
         }
     }
 
-    /// A connection of another node has ended.
+    /// Forgets a connection that has ended on another node, and removes its entry from this kernel.
     fn remove_replica(&mut self, key: Key) {
         if self.forget(key).is_some() {
             self.remove_entry(key);
@@ -751,14 +782,15 @@ impl Replica {
     }
 }
 
-/// The changes that give a peer all connections.
+/// The changes of a bulk sync: the held VIPs, and all connections that are old enough to be
+/// replicated.
 fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<Change> {
     let mut connections: Vec<Connection> = open
         .values()
         .filter(|known| !known.is_young)
         .map(|known| known.connection)
         .collect();
-    // The simulator needs the same order in each run.
+    // Sort, because the order of a `HashMap` is random and the simulator has to be deterministic.
     connections.sort_unstable();
     let connections = connections.into_iter().map(Change::Open);
     [Change::Held(held.clone()), Change::Begin]
@@ -787,7 +819,7 @@ mod tests {
         }
     }
 
-    /// Some nodes, whose messages all arrive.
+    /// The replicas of several nodes, on a network that loses no messages.
     struct Cluster {
         nodes: BTreeMap<IpAddr, Replica>,
         now: Instant,
@@ -856,7 +888,7 @@ mod tests {
             }
         }
 
-        /// What the node tells its kernel, in an order of its own.
+        /// Lets the cluster settle, and returns a node's conntrack changes, sorted for comparison.
         fn kernel_changes(&mut self, host: u8) -> Vec<KernelChange> {
             self.settle();
             let mut changes = self.node(host).take_kernel_changes(usize::MAX);
@@ -865,7 +897,7 @@ mod tests {
         }
     }
 
-    /// Differs between the starts of one node.
+    /// A stream id that differs between the starts of one node.
     fn rand_id(host: u8) -> u64 {
         use std::sync::atomic::{AtomicU64, Ordering};
         static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -1085,7 +1117,7 @@ mod tests {
         cluster.event(21, open(own));
         cluster.event(21, open(other));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
-        // From now on the kernel forwards only the other one.
+        // After this reload the only frontend is that of `other`.
         let frontends = || [other.frontend].into();
         assert!(
             cluster.node(22).set_frontends(frontends())
@@ -1167,7 +1199,7 @@ mod tests {
         let one = connection(1, 11);
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        // The event is lost, and the client has sent another SYN.
+        // The event of the deletion is lost, and the client has sent another SYN.
         let opening = Entry {
             connection: connection(1, 12),
             state: EntryState::Opening,
@@ -1330,7 +1362,8 @@ mod tests {
             state: EntryState::Opening,
             ..open(reused)
         };
-        // The new holder reads the kernel's events before the message, or after it.
+        // Test both orders: the new holder reads the kernel's events before the former holder's
+        // message, or after it.
         for are_events_first in [true, false] {
             let mut cluster = Cluster::new(&[21, 22]);
             cluster.event(21, open(reused));
@@ -1434,7 +1467,7 @@ mod tests {
         let mut cluster = Cluster::new(&[21]);
         let entries = [1, 2, 3].map(|port| open(connection(port, 11)));
         cluster.node(21).handle_dump(&entries[..2], Instant::now());
-        // The event of the third one was lost.
+        // The second dump has a third connection, whose event was lost.
         cluster.node(21).handle_dump(&entries, Instant::now());
         let count = cluster.node(21).counts()[0];
         assert_eq!((count.open, count.begun), (3, 1));

@@ -9,13 +9,13 @@ use super::firewall::DroppingChain;
 use super::protocol::{ForwarderReport, ForwarderState, Missing};
 use super::reconciler::Reconciler;
 
-/// The shortest time between two states that differ only in their numbers.
+/// The shortest time between two state reports that differ only in their counters.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host's firewall is read.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the daemon has received so far.
+/// What the forwarder has last reported to the daemon, and when the next reports are due.
 pub(super) struct Reporter {
     /// The last [`ForwarderReport::Firewall`].
     firewall: Option<Vec<DroppingChain>>,
@@ -45,7 +45,7 @@ impl Reporter {
         let overridden = reconciler.overridden();
         let replica = &mut reconciler.replica;
         for (to, message) in replica.due_messages(now) {
-            // If the daemon is slow, the message is lost and repeated.
+            // If the daemon's socket is full, the message is lost, and the stream retransmits it.
             let _ = encode(&message)
                 .and_then(|message| channel.add(&ForwarderReport::Send { to, message }));
         }
@@ -78,7 +78,8 @@ impl Reporter {
     }
 
     fn send_firewall(&mut self, channel: &Channel) {
-        // Fails while another program replaces the chains.
+        // Reading the chains fails while another program replaces them. The next interval tries
+        // again.
         let Ok(chains) = forward_rules::dropping_chains() else {
             return;
         };
@@ -91,7 +92,8 @@ impl Reporter {
         }
     }
 
-    /// A change that affects the election is due at once.
+    /// Whether `state` has to be reported now. A change that affects the election is reported at
+    /// once, other changes after `COUNT_INTERVAL`.
     fn is_due(&self, state: &ForwarderState, now: Instant) -> bool {
         self.last_state.as_ref().is_none_or(|(last, sent_at)| {
             let is_urgent = last.missing != state.missing

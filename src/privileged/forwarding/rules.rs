@@ -20,17 +20,19 @@ use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 /// install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The rules in the kernel.
+/// Installs the forwarder's nftables rules, and watches them for changes by other programs.
 pub(super) struct Rules {
-    /// For requests to the kernel.
+    /// The netlink socket for requests to the kernel.
     requests: OwnedFd,
-    /// The port of `requests`, which the kernel names in its events.
+    /// The netlink port id of `requests`. Events carry the port id of their cause, so this process
+    /// can ignore its own changes.
     port: u32,
     /// The kernel's events of changed firewall rules.
     changes: OwnedFd,
     /// The socket for the spare table, from the daemon.
     spare_owner: Option<OwnedFd>,
-    /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
+    /// The spare table has to be installed again later, because the forwarder of a crashed daemon
+    /// has not ended yet and still owns it.
     is_spare_due: bool,
     check_at: Instant,
     pub(super) are_installed: bool,
@@ -57,7 +59,8 @@ impl Rules {
         self.spare_owner = socket.and_then(|socket| adopt_socket(socket).ok());
     }
 
-    /// Replaces the rules.
+    /// Replaces the rules in the main table and in the spare table, and records in `missing` if
+    /// that fails.
     pub(super) fn install(&mut self, desired: &DesiredState) {
         let installed = write(desired, &self.requests, &table_name(desired));
         self.install_spare(desired);
@@ -122,13 +125,14 @@ impl Rules {
         Ok(())
     }
 
-    /// Reads the kernel's events. Returns whether another process has changed the table since the
-    /// last call.
+    /// Reads the queued nftables events. Returns whether another process has changed the
+    /// forwarder's table since the last call.
     pub(super) fn take_foreign_change(&mut self, desired: &DesiredState) -> bool {
         read_changes(&self.changes, &[table_name(desired)], &[self.port]).contains(&FAMILY)
     }
 
-    /// Removes the rules. The spare table ends with the last copy of its socket.
+    /// Removes the main table. The kernel removes the spare table when the last copy of its owner's
+    /// socket is closed.
     pub(super) fn remove(&self, desired: &DesiredState) -> io::Result<()> {
         request(
             &self.requests,
@@ -137,7 +141,8 @@ impl Rules {
         .map(drop)
     }
 
-    /// The rules work without the spare table, which an old kernel refuses.
+    /// Installs the spare table. A failure is not reported: old kernels refuse tables with an
+    /// owner, and forwarding works without it.
     fn install_spare(&mut self, desired: &DesiredState) {
         let Some(owner) = &self.spare_owner else {
             return;
@@ -154,14 +159,14 @@ impl Rules {
     }
 }
 
-/// Readable when a program has changed firewall rules.
+/// The socket becomes readable when a program has changed nftables rules.
 impl AsFd for Rules {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.changes.as_fd()
     }
 }
 
-/// Rewrites a table, or replaces it if the kernel refuses that.
+/// Rewrites a table in place. If the kernel refuses that, removes the table and creates it again.
 fn write(desired: &DesiredState, socket: &OwnedFd, name: &TableName) -> io::Result<()> {
     let table = table::install(name, &desired.frontends);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);

@@ -8,7 +8,8 @@ use chinthe_config::{Config, Forward, interface_setting, interfaces};
 
 use super::protocol::Missing;
 
-/// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
+/// The sysctl that keeps this host from forwarding the services with `forward = "kernel"`, if there
+/// is one. `node` is this host's node name.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
     let services = config
         .services
@@ -34,15 +35,15 @@ pub(super) fn missing_setting<'a>(
         .iter()
         .filter(|_| !ipv4.is_empty())
         .map(|name| ("ipv4", name.as_str()));
-    // For IPv6, this one setting decides for all interfaces.
+    // For IPv6, `conf/all/forwarding` decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
     let is_off = |(version, name): &(&str, &str)| {
         network_setting(&format!("{version}/conf/{name}/forwarding")) == Some(0)
     };
     let (version, name) = settings.find(is_off)?;
     let setting = interface_setting(version, name, "forwarding");
-    // This setting changes those of all interfaces, if it changes itself. The backends' replies may
-    // arrive on another one.
+    // If `net.ipv4.ip_forward` is off, recommend that one: switching it on enables forwarding on
+    // all interfaces, and the backends' replies may arrive on another one than the VIP's.
     let is_off_everywhere = network_setting("ipv4/ip_forward") == Some(0);
     let all = if version == "ipv4" && is_off_everywhere {
         "net.ipv4.ip_forward"

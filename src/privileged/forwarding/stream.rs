@@ -23,11 +23,12 @@ use super::protocol::{Change, Message};
 
 /// The number of changes per message. A message fits into an Ethernet frame.
 const MAX_CHANGES: usize = 18;
-/// How many messages can be on their way.
+/// The send window: how many messages can be unconfirmed at the same time.
 const WINDOW: u64 = 64;
-/// A message that is not confirmed after this time was probably lost.
+/// The retransmission timeout: a message that is not confirmed after this time was probably lost.
 const REPEAT_AFTER: Duration = Duration::from_millis(10);
-/// A recipient that has not confirmed a message after this time is behind.
+/// A peer doesn't count as up to date while a message to it has been unconfirmed for longer than
+/// this.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 /// How often the recipient repeats its last message while nothing arrives.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,7 +36,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// long](Outgoing::is_too_long).
 const MAX_WAITING: usize = 1_000_000;
 
-/// The sender's end.
+/// The sending end of a replication stream.
 pub(super) struct Outgoing {
     pub(super) stream: u64,
     /// The number of the next new message.
@@ -47,7 +48,7 @@ pub(super) struct Outgoing {
     repeated_at: Option<Instant>,
     /// The number of unconfirmed changes up to the end of the latest bulk sync.
     bulk_sync_left: usize,
-    /// How long the latest confirmation took.
+    /// The round-trip time of the message that was last confirmed.
     delay: Duration,
 }
 
@@ -87,7 +88,7 @@ impl Outgoing {
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
         let before = self.bulk_sync_left;
         let unconfirmed = self.sent.split_off(&number);
-        // The oldest message comes last, so `delay` is the longest wait.
+        // Go from the newest message to the oldest, so that `delay` ends up as the longest wait.
         for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed)
             .into_values()
             .rev()
@@ -104,7 +105,8 @@ impl Outgoing {
         self.bulk_sync_left == 0 && self.waiting.is_empty() && self.oldest_age(now) < MAX_DELAY
     }
 
-    /// How long the latest confirmation took, or the next one has taken so far if that is longer.
+    /// The replication delay: the last round-trip time, or the age of the oldest unconfirmed
+    /// message if that is longer.
     pub(super) fn delay(&self, now: Instant) -> Duration {
         self.delay.max(self.oldest_age(now))
     }
@@ -126,10 +128,12 @@ impl Outgoing {
                 .sum::<usize>()
     }
 
-    /// The messages to send now.
+    /// The messages to send now: a retransmission if one is due, and new messages as far as the
+    /// window allows.
     pub(super) fn due(&mut self, now: Instant) -> Vec<Message> {
         let mut due = Vec::new();
-        // Only the first one: the others have probably arrived, and the recipient keeps them.
+        // Retransmit only the oldest unconfirmed message. The later ones have probably arrived, and
+        // the recipient keeps them.
         if let Some((number, (changes, sent_at))) = self.sent.first_key_value()
             && now.duration_since(*sent_at) >= REPEAT_AFTER
             && self
@@ -159,22 +163,24 @@ impl Outgoing {
     }
 }
 
-/// The recipient's end.
+/// The receiving end of a replication stream.
 pub(super) struct Incoming {
     stream: u64,
-    /// Whether a message has arrived.
+    /// Whether any message of this stream has arrived.
     has_begun: bool,
     next: u64,
-    /// Messages that arrived before an earlier one.
+    /// Messages that have arrived out of order, by number. They wait until the gap before them is
+    /// filled.
     early: BTreeMap<u64, Vec<Change>>,
-    /// When the last message was sent to the sender.
+    /// When this end last sent `Start` or `Next`.
     sent_at: Option<Instant>,
-    /// A message has arrived since then.
+    /// A message has arrived since the last confirmation was sent.
     has_received: bool,
 }
 
 impl Incoming {
-    /// `stream` has to be random: this node may have used small numbers before it was restarted.
+    /// Begins to receive a stream. Its id `stream` has to be random, so that it differs from the
+    /// ids that this node used before a restart.
     pub(super) fn new(stream: u64) -> Self {
         Self {
             stream,
@@ -186,19 +192,20 @@ impl Incoming {
         }
     }
 
-    /// Starts another stream if the sender does not know this one.
+    /// Handles the sender's `Unknown`: if that is about the current stream, starts one with a new
+    /// id.
     pub(super) fn restart(&mut self, unknown: u64) {
         if unknown == self.stream {
             *self = Self::new(unknown.wrapping_add(1));
         }
     }
 
-    /// Lets the next confirmation be due at once.
+    /// Makes the next confirmation due at once.
     pub(super) fn confirm_now(&mut self) {
         self.sent_at = None;
     }
 
-    /// Handles a message, and returns the changes whose turn it is.
+    /// Stores a message, and returns the changes that can now be applied in order.
     pub(super) fn receive(
         &mut self,
         stream: u64,
@@ -291,7 +298,7 @@ mod tests {
             }
             now += Duration::from_millis(1);
             let mut messages = outgoing.due(now);
-            // The last one overtakes the others.
+            // Reorder the datagrams: the last one overtakes the others.
             let count = messages.len();
             messages.rotate_right(count.min(1));
             for message in messages {

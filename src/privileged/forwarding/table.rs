@@ -57,19 +57,20 @@ use chinthe_wire::path_check;
 use super::conntrack::IPS_ASSURED;
 use super::protocol::Frontend;
 
-/// The table sees IPv4 and IPv6.
+/// The family `inet` lets one table handle both IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
 
-/// The bit of a connection's mark that is set when the client has ended its direction. Other
-/// software may use lower bits.
+/// The bit of the conntrack mark that the rules set when the client has sent a FIN. It is a high
+/// bit because other software may use the lower ones.
 pub(super) const CLIENT_ENDED: u32 = 1 << 29;
-/// The bit that is set when the backend has ended its direction.
+/// The bit of the conntrack mark that the rules set when the backend has sent a FIN.
 const BACKEND_ENDED: u32 = 1 << 30;
-/// Both directions have ended.
+/// Both bits of the conntrack mark: the connection has ended in both directions.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
-/// Bits of [`Ct::Events`]. Each event costs about as much as a packet, so a short connection has
-/// only two: its completed handshake, and the mark of its end.
+/// Bits of [`Ct::Events`], which select the conntrack events of a connection. Each event costs
+/// about as much as a packet, so a short connection causes only two: at its completed handshake,
+/// and when it is marked as ended.
 const IPCT_DESTROY: u32 = 1 << 2;
 const IPCT_ASSURED: u32 = 1 << 4;
 const IPCT_PROTOINFO: u32 = 1 << 5;
@@ -81,7 +82,7 @@ const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 /// The lengths of a TCP header in bytes: without options, and with timestamps (RFC 7323).
 const TCP_HEADERS: [u8; 2] = [20, 32];
-/// Where the TCP header has its length, and its checksum.
+/// The offsets of the data offset field and of the checksum in the TCP header, in bytes.
 const TCP_DATA_OFFSET: u32 = 12;
 const TCP_CHECKSUM: u32 = 16;
 /// Values of [`Ct::Direction`].
@@ -94,7 +95,8 @@ const INVALID: u32 = 1;
 const IPS_DST_NAT: u32 = 1 << 5;
 
 const RESET_PORTS: &str = "reset_ports";
-/// A client repeats its first packet within this time.
+/// How long a client's port stays in the set `reset_ports` after the client has reset a handshake.
+/// The client repeats its SYN within this time.
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The longest time between two packets of a client that waits for an acknowledgement: TCP's
@@ -104,17 +106,17 @@ pub(super) const LONGEST_RETRANSMISSION: Duration = Duration::from_secs(120);
 /// reads them twice a second. That also limits `lost4` and `lost6`, to about 250,000 elements.
 const MAX_UNKNOWN: u32 = 1024;
 
-/// The first DNAT and the first SNAT count, so these chains have the lowest priority that the
-/// kernel allows. Masquerading has 100.
+/// The priority of the NAT chains. Only the first DNAT and the first SNAT of a connection count, so
+/// this is the earliest priority that the kernel allows. Masquerading has 100.
 const FIRST_NAT: i32 = -199;
-/// After conntrack, and before the host's firewall.
+/// A chain priority that runs after conntrack, and before the host's firewall.
 const AFTER_CONNTRACK: i32 = -150;
 
-/// So many routers can be between two nodes.
+/// How many routers a path check may pass between two nodes, and still be recognized by its TTL.
 const MAX_HOPS: u8 = 7;
 
-/// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows
-/// the rules.
+/// Builds the batch that replaces the rules of a table. Existing connections are not affected. `nft
+/// list table inet NAME` shows the rules.
 pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     let mut batch = Batch::rewrite(
         FAMILY,
@@ -181,7 +183,8 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     batch.add_dynamic_set(RESET_PORTS, (TYPE_PORT, 2), None);
     add_tracking_rules(&mut batch);
     for version in Version::ALL {
-        // Each rule costs time for all packets, also for those that it does not match.
+        // Add the service rules only for an IP version that has a frontend, because each rule costs
+        // time for all packets, also those that it doesn't match.
         if add_sets(&mut batch, version, frontends) {
             add_service_rules(&mut batch, version);
         }
@@ -215,7 +218,8 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
                 &[length << 2, ACK],
             );
             let mut rule = with_dnat(version, version.payload_length_is(ack, length.into()));
-            // The sequence number, the acknowledgement number, and the options.
+            // Overwrite the sequence number, the acknowledgement number and the options with zeros,
+            // so that the packet reveals nothing about the backend's older connection.
             for offset in (4..12).chain(20..length.into()).step_by(4) {
                 rule = rule.load_bytes(&[0; 4]).store_with_checksum(
                     Header::Transport,
@@ -237,7 +241,7 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
     [port_in_use, resets]
 }
 
-/// Adds the sets of an IP version. Returns whether it has a frontend.
+/// Adds the nftables sets of an IP version. Returns whether that version has a frontend.
 fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool {
     let listening: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
     let backends = frontends
@@ -269,8 +273,8 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
     !vips.is_empty()
 }
 
-/// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses
-/// them.
+/// Adds the DNAT rules that send a frontend's new connections to its backends in turn. Without a
+/// backend there is no DNAT, so the kernel refuses the clients.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let address = frontend.address;
     let version = Version::of(address.ip());
@@ -326,7 +330,8 @@ fn tcp_packet(version: Version) -> Rule {
     version.packet().only_tcp()
 }
 
-/// Adds the rules that need no addresses.
+/// Adds the rules that detect unknown and ending connections. They are the same for both IP
+/// versions, because they compare no addresses.
 fn add_tracking_rules(batch: &mut Batch) {
     let flags = |rule: Rule| rule.only_tcp().load_tcp_flags();
     let with = |any: u8| flags(Rule::new()).has_any(&[any]);
@@ -337,7 +342,8 @@ fn add_tracking_rules(batch: &mut Batch) {
     };
     let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let too_early = flags(from(&FROM_BACKEND, early(Rule::new()))).has_none(&[SYN]);
-    // A forged SYN can replace a connection's entry with one whose handshake never completes.
+    // A client's data on an entry whose handshake is not complete counts as unmatched. That happens
+    // when a forged SYN has replaced the connection's real entry.
     let misplaced = flags(from(&FROM_CLIENT, early(Rule::new()))).has_none(&[SYN | RST]);
     let ending = with(FIN | RST).jump("ending");
     batch.add_rule("track_from_here", &ending);
@@ -358,9 +364,10 @@ fn add_tracking_rules(batch: &mut Batch) {
     let early_reset = from(&FROM_CLIENT, early(with(RST)));
     let both_ended = marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED);
     let rules = [
-        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a
-        // connection whose entry is missing. Then it answers a SYN with an ACK, and the client
-        // answers that with a reset and another SYN.
+        // Remember the port of a client that resets its handshake, so that its next SYN gets
+        // another SNAT port. The backend may have the first one in TIME_WAIT from an earlier
+        // holder, or in use by a connection whose entry is missing. It then answers the SYN with an
+        // ACK, to which the client replies with a reset and a new SYN.
         early_reset
             .clone()
             .load(Header::Transport, 0, 2, 0)
@@ -391,17 +398,19 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
     let [frontends, backends, vips] =
         ["frontends", "backends", "vips"].map(|set| version.named(set));
     let packet = || tcp_packet(version);
-    // The search in a set comes after the comparisons of the rule, which are cheaper.
+    // Append the set lookup after the rule's other comparisons, which are cheaper.
     let to = |set: &str, rule| version.destination_and_port(rule, 0).in_set(set);
     let from_vip = |rule: Rule, is_random| {
-        // Not a connection that another program has sent elsewhere. In the other order, nft(8)
-        // could not read its own listing.
+        // Apply SNAT only after the forwarder's own DNAT, not to a connection that another program
+        // has sent to the backend. With these two conditions in the other order, nft(8) could not
+        // read its own listing.
         let to_backend = with_dnat(version, to(&backends, rule));
         to_backend
             .load_ct(version.original_destination, 0)
             .snat(version, is_random)
     };
-    // The proxy and the health checks have the same backends, but they use the node's own address.
+    // Match a backend's packets to a VIP that fit no conntrack entry. The proxy and the health
+    // checks use the same backends, but their replies go to the node's own address.
     let stray = version.source_and_port(unknown(packet()), 0);
     let stray = version.destination(stray.in_set(&backends)).in_set(&vips);
     let stray = stray
@@ -424,7 +433,9 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
         with_dnat(version, packet()).jump("own_ending"),
     ];
     batch.add_rules("ending", &ending);
-    // This includes the reset of a backend that refuses: the client's next SYN gets another one.
+    // Drop all other packets of a backend before the handshake is complete. That includes the reset
+    // of a backend that refuses the connection, so the client repeats its SYN and gets another
+    // backend.
     batch.add_rule("too_early", &with_dnat(version, packet()).drop());
     let unknown = [
         unknown(continues.clone())
@@ -461,7 +472,8 @@ fn with_dnat(version: Version, rule: Rule) -> Rule {
         .has_any(&IPS_DST_NAT.to_ne_bytes())
 }
 
-/// Continues `rule` for a packet that fits no connection that the kernel knows.
+/// Continues `rule` for a packet that belongs to no established conntrack entry: its state is new
+/// or invalid.
 fn unknown(rule: Rule) -> Rule {
     rule.load_ct(Ct::State, 0)
         .has_any(&(NEW | INVALID).to_ne_bytes())

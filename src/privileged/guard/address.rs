@@ -45,15 +45,16 @@ pub(super) use self::batch::{Batch, subnet};
 pub(super) use self::routes::{ANY_ROUTE, Routes};
 pub(super) use self::tables::{MAIN_TABLE, Route, Tables};
 
-/// No guard gives an address a longer lifetime.
+/// The longest lifetime that any guard gives to an address, in seconds. It tells a VIP's lease from
+/// other addresses.
 const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
-/// The kernel's number of the loopback interface.
+/// The interface index of `lo`.
 pub(super) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.
 const PROTOCOL: u8 = 0xc7;
 
-/// How often, and after which pause, the kernel is asked whether a new IPv6 address receives
-/// packets.
+/// How often, and with which pause, the guard asks the kernel whether a new IPv6 address has its
+/// local route yet.
 const ROUTE_QUERIES: u32 = 25;
 const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 
@@ -63,9 +64,10 @@ pub(super) type Refusals = BTreeMap<IpAddr, io::Error>;
 /// The connection to the kernel. Interfaces are given by their index.
 #[derive(Clone)]
 pub(super) struct Kernel {
-    /// Reads. A long list does not delay the renewal of a lease.
+    /// The thread for queries. It is separate from `requests`, so that a long dump doesn't delay
+    /// the renewal of a lease.
     queries: Requests,
-    /// Changes addresses and routes.
+    /// The thread that changes addresses and routes.
     requests: Requests,
 }
 
@@ -97,23 +99,23 @@ impl InterfaceAddress {
         self.prefix == batch::host_prefix(self.ip)
     }
 
-    /// Whether another address belongs to the same subnet.
+    /// Whether `other` is in the subnet of this address.
     pub(super) fn has_in_subnet(&self, other: IpAddr) -> bool {
         self.ip.is_ipv4() == other.is_ipv4()
             && batch::subnet(self.ip, self.prefix) == batch::subnet(other, self.prefix)
     }
 }
 
-/// A machine behind an interface.
+/// A machine on the network of an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Neighbour {
     pub(super) interface: u32,
     pub(super) address: IpAddr,
-    /// `None` if only the address is known.
+    /// The neighbour's MAC address. `None` if only its IP address is known.
     pub(super) mac: Option<Mac>,
 }
 
-/// A change that the kernel reports. It can be outdated when it is read.
+/// A netlink notification about an interface or its addresses. It can be outdated when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Change {
     /// An address of this interface was added or removed.
@@ -125,7 +127,7 @@ pub(super) enum Change {
     LinkRemoved {
         interface: u32,
     },
-    /// The kernel had to drop some reports, so anything may have changed.
+    /// The kernel had to drop some notifications, so anything may have changed.
     Unknown,
 }
 
@@ -147,7 +149,8 @@ pub(super) struct Link {
 }
 
 impl Kernel {
-    /// Opens the connection, and a stream of changes. Needs a tokio runtime.
+    /// Opens the netlink sockets. Also returns the stream of changes of interfaces and addresses.
+    /// Needs a tokio runtime.
     pub(super) fn open() -> io::Result<(Self, impl futures_util::Stream<Item = Change> + Unpin)> {
         let groups = [
             MulticastGroup::Link,
@@ -164,8 +167,8 @@ impl Kernel {
         error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }
 
-    /// Runs a [`query`] on its thread, which also parses the answer: with many interfaces that
-    /// would stall the guard.
+    /// Runs a [`query`] on the thread for queries. The reply is parsed there too, because with many
+    /// interfaces that would stall the guard.
     async fn query<T>(&self, request: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<T>>
     where
         T: Parseable<[u8]> + Send + 'static,
@@ -200,8 +203,8 @@ impl Kernel {
             .collect())
     }
 
-    /// All addresses of an interface that can be used: not those that are still checked for
-    /// duplicates, or are one.
+    /// The usable addresses of an interface: those whose duplicate address detection is neither
+    /// running nor has failed.
     pub(super) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
         let mut addresses = self.all_addresses().await?;
         let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
@@ -222,8 +225,8 @@ impl Kernel {
             .collect())
     }
 
-    /// Makes changes, and returns the errors by address. The first request is sent when the future
-    /// is polled for the first time.
+    /// Applies a batch of address changes, and returns the errors by address. The first request is
+    /// sent when the future is first polled.
     pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
         changes.apply(self.requests.clone())
     }
@@ -235,7 +238,7 @@ impl Kernel {
             let query = RouteMessageBuilder::<Ipv6Addr>::new()
                 .destination_prefix(address, 128)
                 .build();
-            // Without a route the kernel reports an error.
+            // The query fails while the address has no route yet.
             let found = self
                 .query::<RouteMessage>(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK)
                 .await;
@@ -250,11 +253,11 @@ impl Kernel {
         }
     }
 
-    /// Removes the neighbours of an interface that have not answered. To be called when a cable is
-    /// plugged in again.
+    /// Removes an interface's incomplete and failed entries from the neighbour table. Call this
+    /// when its carrier returns.
     ///
-    /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets
-    /// for it until then.
+    /// Otherwise the kernel would ask for such a neighbour only once a second, and queue all
+    /// packets for it until then.
     pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
         let is_unresolved = |neighbour: &NeighbourMessage| {
             neighbour.header.ifindex == interface
@@ -272,7 +275,7 @@ impl Kernel {
         {
             let removal = encode(RouteNetlinkMessage::DelNeighbour(neighbour), NLM_F_ACK, 0);
             match self.queries.send(removal).wait().await?.accepted() {
-                // The kernel has removed it meanwhile.
+                // The kernel has removed the neighbour entry meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
                 result => drop(result?),
             }
@@ -281,7 +284,7 @@ impl Kernel {
     }
 }
 
-/// Sends a request, and returns the first messages of the answer: about `limit` of them.
+/// Sends a netlink request, and returns the first messages of the reply: about `limit` of them.
 fn query<T: Parseable<[u8]>>(
     socket: &OwnedFd,
     request: RouteNetlinkMessage,
@@ -295,7 +298,7 @@ fn query<T: Parseable<[u8]>>(
         .collect())
 }
 
-/// One message of a request, with its header and its padding.
+/// Encodes one netlink message of a request, with its header and its padding.
 fn encode(request: RouteNetlinkMessage, flags: u16, sequence: usize) -> Vec<u8> {
     let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | flags;
@@ -327,14 +330,15 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
     }
 }
 
-/// Whether a message reports a VIP that was added, or whose lease was renewed.
+/// Whether an address has the short lifetime with which a guard adds and renews a VIP.
 fn is_lease(message: &AddressMessage) -> bool {
     message.attributes.iter().any(
         |attribute| matches!(attribute, AddressAttribute::CacheInfo(lease) if lease.ifa_valid <= LONGEST_LEASE_SECONDS),
     )
 }
 
-/// A machine that has answered the kernel at some time.
+/// Parses an entry of the neighbour table. `None` unless it has a unicast MAC address, which means
+/// that the machine has answered at some time.
 fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     let address = message
         .attributes
@@ -365,7 +369,8 @@ fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     })
 }
 
-/// The address that a message is about. IPv6 messages have it in another attribute.
+/// The IP address that an address message is about. IPv4 has it in `IFA_LOCAL`, IPv6 usually only
+/// in `IFA_ADDRESS`.
 fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     let local = message
         .attributes

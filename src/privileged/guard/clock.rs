@@ -1,5 +1,5 @@
-//! Time-critical work: the monotonic clock, and how the guard and the driver run before everything
-//! else.
+//! Support for time-critical work: the monotonic clock, real-time priorities and locked memory for
+//! the guard and the driver.
 
 use std::io;
 
@@ -28,7 +28,7 @@ pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
     let parameter = libc::sched_param {
         sched_priority: priority,
     };
-    // Threads and processes that this thread starts later are ordinary again.
+    // Threads and processes that this thread starts later don't inherit the real-time priority.
     let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
     // SAFETY: the call reads `parameter`, which lives long enough, and changes only the calling
     // thread.

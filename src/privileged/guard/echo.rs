@@ -1,7 +1,7 @@
 //! ICMP echo requests ("ping") to VIPs: RFC 792 and RFC 4443.
 //!
-//! They tell a machine that really uses an address from one that only answers ARP or ND for it,
-//! such as a forger or a machine with an outdated entry.
+//! They distinguish a machine that really uses an address from one that only answers ARP or ND for
+//! it, such as a forger or a machine with an outdated entry.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,14 +9,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use rustix::net::{RecvFlags, recvfrom};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The types of the messages: RFC 792, and RFC 4443 section 4.
+/// The ICMP types of echo reply and echo request: RFC 792, and RFC 4443 section 4.
 const REPLY: u8 = 0;
 const REQUEST: u8 = 8;
 const REPLY_IPV6: u8 = 129;
 const REQUEST_IPV6: u8 = 128;
 /// The length of the ICMP header.
 const HEADER: usize = 8;
-/// The longest IPv4 header and the ICMP header.
+/// How many bytes of a packet are read: the longest IPv4 header and the ICMP header.
 const MAX_PACKET: usize = 60 + HEADER;
 /// How many packets are read at once from each socket.
 const MAX_READS: usize = 256;
@@ -26,7 +26,8 @@ pub(super) struct Echo {
     ipv4: Socket,
     /// `None` if the interface has no IPv6 VIP, or the kernel no IPv6.
     ipv6: Option<Socket>,
-    /// Marks the requests of this process. The sockets also receive the replies to other programs.
+    /// The ICMP identifier of this process's echo requests. It is needed because raw sockets also
+    /// receive the replies to other programs.
     identifier: u16,
 }
 
@@ -51,7 +52,8 @@ impl Echo {
         })
     }
 
-    /// Sends a request to an address. A request that can't be sent has no reply either.
+    /// Sends an echo request to an address. A send error is ignored, and looks like a missing
+    /// reply.
     pub(super) fn send_request(&self, address: IpAddr) {
         let to = SocketAddr::new(address, 0).into();
         let _ = match (address, &self.ipv6) {
@@ -64,7 +66,7 @@ impl Echo {
         };
     }
 
-    /// Reads which addresses have replied.
+    /// Reads the queued echo replies, and returns the addresses that have sent them.
     pub(super) fn read_replies(&self) -> Vec<IpAddr> {
         let mut replied = Vec::new();
         let mut packet = [0; MAX_PACKET];

@@ -30,7 +30,8 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
         skip_unless(ADVERTISEMENT, 1),
         accept(MAX_PACKET as u32),
         skip_unless(SOLICITATION, 3),
-        // No other address on the local network begins with four zeros.
+        // To recognize the unspecified source address, its first four bytes are enough: no other
+        // address on the local network begins with four zeros.
         load(BPF_W, 8),
         skip_unless(0, 1),
         accept(MAX_PACKET as u32),
@@ -38,10 +39,11 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
     ]
 }
 
-/// Accepts ARP packets whose sender claims one of the addresses, or probes one: RFC 5227 section
-/// 2.1.1. It is empty, and so accepts all packets, if there are too many addresses.
+/// A filter that accepts the ARP packets that claim or probe one of the addresses (RFC 5227 section
+/// 2.1.1). With too many addresses the filter is empty, and so accepts all packets.
 pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
-    // A probe has no sender's address. Then the target's counts.
+    // Load the sender's address. If it is 0.0.0.0, the packet is a probe, so compare the target's
+    // address instead.
     let mut filter = vec![
         load(BPF_W, ARP_SENDER),
         skip_unless(0, 1),

@@ -54,7 +54,7 @@ pub use crate::netlink::SpareOwner;
 
 pub use self::protocol::{GuardConfig, Order};
 
-/// How long the daemon waits for the guard's answer during its own start.
+/// How long a starting daemon waits for the guard's first report.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the guard process: `chinthe guard`, which only the launcher starts.
@@ -72,7 +72,7 @@ pub fn main() -> ExitCode {
 pub struct Guard {
     launcher: Arc<Launcher>,
     channel: Channel,
-    /// Reports that arrived while the daemon waited for another one.
+    /// Reports that arrived while `await_start` waited. The next `receive` returns them.
     early: Vec<Report>,
 }
 
@@ -119,7 +119,7 @@ impl Guard {
         Ok(guard)
     }
 
-    /// The next reports, if some have arrived.
+    /// The guard's next reports, if any have arrived.
     pub fn receive(&mut self) -> Result<Vec<Report>, GuardError> {
         if !self.early.is_empty() {
             return Ok(std::mem::take(&mut self.early));
@@ -131,7 +131,7 @@ impl Guard {
         }
     }
 
-    /// Sends the orders since the last call.
+    /// Sends the orders that [`add`](Self::add) has queued.
     pub fn send_orders(&self) -> Result<(), GuardError> {
         self.channel.flush().map_err(lost)
     }
@@ -139,10 +139,11 @@ impl Guard {
     /// Kills a guard that does not work. Its addresses stay for the next guard, or until the kernel
     /// removes them.
     pub fn kill(self) {
-        // Fails if the launcher is dead. Then this process dies, too.
+        // The kill fails only if the launcher is dead, and then this process dies too.
         let _ = self.launcher.kill(Role::Guard);
-        // A guard that is not dead yet would remove its addresses when the channel closes. It can
-        // be stuck in the kernel for a while, so another thread waits for its end.
+        // Keep the channel open until the guard is dead, because a live guard removes its addresses
+        // when the channel closes. It can be stuck in the kernel for a while, so another thread
+        // waits for that.
         let _ = std::thread::Builder::new()
             .name("reaper".into())
             .spawn(move || self.channel.wait_for_end(None));
@@ -188,7 +189,7 @@ fn lost(error: io::Error) -> GuardError {
     }
 }
 
-/// Readable when the guard has sent a report or has ended.
+/// The socket becomes readable when the guard has sent a report or has ended.
 impl AsFd for Guard {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()

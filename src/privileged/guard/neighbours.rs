@@ -30,20 +30,22 @@ pub(super) struct Neighbours {
     /// The MAC address of the interface.
     mac: Mac,
     arp: AsyncFd<PacketSocket>,
-    /// Receives all ARP packets. They are read from time to time, and don't wake the guard.
+    /// Receives all ARP packets, from which the guard learns the machines on the network. It is
+    /// read from time to time, and doesn't wake the guard.
     all_arp: PacketSocket,
     /// The source address in requests to neighbours. Unspecified if the interface has none.
     own_ipv4: Ipv4Addr,
     own_ipv6: Ipv6Addr,
-    /// `None` if the interface has no IPv6 VIP.
+    /// The socket for neighbour discovery. `None` if the interface has no IPv6 VIP.
     ndp: Option<AsyncFd<PacketSocket>>,
-    /// Receives nothing, but is a member of the multicast groups to which other machines send their
-    /// probes.
+    /// A socket that receives nothing. It only keeps the interface in the solicited-node multicast
+    /// groups of the IPv6 VIPs, to which other machines send their probes.
     _groups: Option<Socket>,
 }
 
 impl Neighbours {
-    /// Opens the sockets. Needs a tokio runtime. [`set_sources`](Self::set_sources) has to follow.
+    /// Opens the sockets. Needs a tokio runtime. Call [`set_sources`](Self::set_sources) before
+    /// sending.
     pub(super) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
         let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
         let ndp = if vips.iter().any(IpAddr::is_ipv6) {
@@ -76,12 +78,14 @@ impl Neighbours {
             IpAddr::V6(address) => Some(*address),
         });
         self.own_ipv4 = ipv4.unwrap_or(Ipv4Addr::UNSPECIFIED);
-        // All neighbours can reply to a link-local address without a route.
+        // Prefer a link-local source address, because all neighbours can reply to it without a
+        // route.
         let ipv6 = ipv6.min_by_key(|address| !address.is_unicast_link_local());
         self.own_ipv6 = ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED);
     }
 
-    /// Announces to all machines that this interface has an address.
+    /// Announces that this interface has `address`, by gratuitous ARP or an unsolicited neighbour
+    /// advertisement.
     pub(super) fn announce(&self, address: IpAddr) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::announcement(address, self.mac), None),
@@ -91,7 +95,8 @@ impl Neighbours {
         }
     }
 
-    /// Asks the machine with this address, or only `mac`, for a heartbeat.
+    /// Sends an ARP request or neighbour solicitation for `address`, to see whether that machine is
+    /// reachable. With `mac` it goes only to that MAC address.
     pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => {
@@ -104,8 +109,8 @@ impl Neighbours {
         }
     }
 
-    /// Asks the machine with this address, or only `mac`, with a VIP of the same IP version as the
-    /// sender.
+    /// Sends an ARP request or neighbour solicitation for `address` with `vip` as the sender, so
+    /// that the machine learns the VIP's MAC address. With `mac` it goes only to that MAC address.
     pub(super) fn ask_from(
         &self,
         vip: IpAddr,
@@ -127,8 +132,8 @@ impl Neighbours {
         }
     }
 
-    /// Checks whether a machine has an address that this one is about to use: any machine, or only
-    /// `mac`.
+    /// Sends an ARP or ND probe, to find out whether another machine uses `address`. With `mac` it
+    /// goes only to that MAC address.
     pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::probe(address, self.mac), mac),
@@ -147,7 +152,8 @@ impl Neighbours {
             .send(ethertype, &spread_check::packet(vip), peer)
     }
 
-    /// Reads which machines have or probe which addresses, and whether more packets may wait.
+    /// Reads the queued ARP and ND packets. Returns which MAC addresses claim or probe which IP
+    /// addresses, and whether more packets may be queued.
     pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
         let mut packets = BTreeSet::new();
         let mut more = false;
@@ -158,7 +164,8 @@ impl Neighbours {
         (packets, more)
     }
 
-    /// Reads from which machines ARP packets have arrived, with the addresses that they claim.
+    /// Reads the queued ARP packets of all other machines. Returns the IP and MAC address of each
+    /// sender.
     pub(super) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
         let mut packets = BTreeSet::new();
         self.all_arp.read_packets(&mut packets);
@@ -183,7 +190,7 @@ impl Neighbours {
         Poll::Pending
     }
 
-    /// Without `to`, the packet is a broadcast.
+    /// Sends an ARP packet to the MAC address `to`, or as a broadcast.
     fn send_arp(&self, packet: &[u8], to: Option<Mac>) -> io::Result<()> {
         self.arp
             .get_ref()
@@ -208,7 +215,8 @@ struct PacketSocket {
 impl PacketSocket {
     /// Opens a socket that receives the packets that `filter` accepts; all packets if it is empty.
     fn open(interface: u32, ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
-        // Without a protocol it receives nothing until the filter is attached.
+        // Create the socket without a protocol, so that it receives nothing until the filter is
+        // attached. The bind sets the protocol.
         let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
         if !filter.is_empty() {
             socket.attach_filter(filter)?;
@@ -224,7 +232,7 @@ impl PacketSocket {
     fn send(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
         let to = link_address(self.interface, ethertype, to)?;
         let sent = match self.socket.send_to(packet, &to) {
-            // The first call after the link was down only reports that.
+            // After the link was down, the first send only returns that stale error, so send again.
             Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => {
                 self.socket.send_to(packet, &to)
             }
@@ -233,12 +241,14 @@ impl PacketSocket {
         sent.map(drop)
     }
 
-    /// Reads up to [`MAX_READS`] packets, and adds what they show. True if more may wait.
+    /// Reads up to [`MAX_READS`] packets, and adds the addresses that they claim or probe to
+    /// `packets`. Returns true if more may be queued.
     fn read_packets(&self, packets: &mut BTreeSet<(AddressUse, Mac)>) -> bool {
         (0..MAX_READS).all(|_| self.read_packet(packets))
     }
 
-    /// Reads one packet, and adds what it shows. False if there is no packet.
+    /// Reads one packet, and adds the address that it claims or probes to `packets`. Returns false
+    /// if no packet is queued.
     fn read_packet(&self, packets: &mut BTreeSet<(AddressUse, Mac)>) -> bool {
         let mut buffer = [0; MAX_PACKET];
         loop {
@@ -252,7 +262,8 @@ impl PacketSocket {
                     });
                     return true;
                 }
-                // The link is or was down. Packets that arrived before can still be read.
+                // `ENETDOWN` only says that the link is or was down. Try again, because earlier
+                // packets can still be queued.
                 Err(Errno::INTR | Errno::NETDOWN) => {}
                 Err(_would_block) => return false,
             }
@@ -260,13 +271,14 @@ impl PacketSocket {
     }
 }
 
-/// Joins the multicast groups of all IPv6 addresses, so that switches and this machine let other
-/// machines' probes pass.
+/// Joins the solicited-node multicast group of each IPv6 VIP, so that switches and this machine's
+/// interface let other machines' probes for it pass.
 fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
     let socket = Socket::new(Domain::IPV6, Type::DGRAM, None).ok()?;
     for vip in vips {
         if let IpAddr::V6(vip) = vip {
-            // Without IPv6 on this interface the node can't have the VIP.
+            // The join fails if the interface has no IPv6. That does no harm, because the node
+            // can't hold the VIP then.
             let _ = socket.join_multicast_v6(&ndp::solicited_node(*vip), interface);
         }
     }

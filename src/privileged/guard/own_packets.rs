@@ -16,11 +16,12 @@ use chinthe_wire::beacon;
 
 const BEFORE_CONNTRACK: i32 = -310;
 const AFTER_SNAT: i32 = 1000;
-/// How long the sets keep an element after the last message. It is longer than each advertisement
-/// interval.
+/// How long the nftables sets keep a source or destination after the last message. It is longer
+/// than any advertisement interval.
 const LIFETIME: Duration = Duration::from_secs(600);
 
-/// Rewrites the table.
+/// Builds the nftables table that detects SNAT of the messages between the nodes, and then exempts
+/// them from conntrack.
 pub(super) fn table(name: &TableName) -> Batch {
     let mut batch = Batch::rewrite(
         Family::Inet,
@@ -45,7 +46,8 @@ pub(super) fn table(name: &TableName) -> Batch {
         batch.add_dynamic_set(&sources, version.with_port(), None);
         batch.add_dynamic_set(&changed, version.address, None);
         let message = version.packet().only_udp().load(Header::Transport, 2, 2, 0);
-        // A forwarded packet has no socket.
+        // Match only messages that a program on this host has sent. A forwarded packet has no
+        // socket.
         let message = message
             .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
             .only_to_socket_of_program();

@@ -22,18 +22,20 @@ const QUEUE: usize = 1024;
 /// request fails with that error.
 #[derive(Clone)]
 pub(super) struct Requests {
-    /// The queue of the thread, and the port of its socket.
+    /// The job queue of the thread and the netlink port id of its socket, or the error with which
+    /// it failed to start.
     thread: Result<(SyncSender<Job>, u32), Arc<io::Error>>,
 }
 
-/// What the thread does with its socket.
+/// A task that the request thread runs with its netlink socket.
 type Job = Box<dyn FnOnce(&OwnedFd) + Send>;
 
 /// The answer to a request that the kernel may still be working on.
 pub(super) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
 
 impl Requests {
-    /// Starts a thread with this name. Without a `protocol` its socket is for addresses and routes.
+    /// Starts a request thread with this name. Without a `protocol` its socket is `NETLINK_ROUTE`,
+    /// for addresses and routes.
     pub(super) fn start(name: &str, protocol: Option<Protocol>) -> Self {
         Self {
             thread: Self::start_thread(name, protocol).map_err(Arc::new),
@@ -47,8 +49,8 @@ impl Requests {
         std::thread::Builder::new()
             .name(name.into())
             .spawn(move || {
-                // A lease that is renewed late ends, and a VIP can't be reached before its fence is
-                // open. So this thread is as urgent as the guard itself.
+                // Give this thread the guard's real-time priority: a lease that is renewed late
+                // expires, and a VIP is unreachable until its fence is open.
                 let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
                 for job in jobs {
                     job(&socket);
@@ -65,12 +67,14 @@ impl Requests {
             .map(|error| io::Error::new(error.kind(), Arc::clone(error)))
     }
 
-    /// The port of the socket. The kernel names it in its events of changes.
+    /// The netlink port id of the thread's socket. Events carry it, so the guard can ignore its own
+    /// changes.
     pub(super) fn port(&self) -> u32 {
         self.thread.as_ref().map_or(0, |(_, port)| *port)
     }
 
-    /// Sends a request. The kernel has to acknowledge it, or refuse it.
+    /// Queues a netlink request. It has to ask for an acknowledgement or a dump, or the reply is an
+    /// error.
     pub(super) fn send(&self, bytes: Vec<u8>) -> PendingReply {
         self.run(move |socket| request(socket, &bytes))
     }
@@ -82,8 +86,8 @@ impl Requests {
     ) -> PendingReply<T> {
         let (reply, pending) = oneshot::channel();
         if let Ok((queue, _)) = &self.thread {
-            // This fails if too many requests wait. Then `pending` reports it. Some callers don't
-            // wait for the reply.
+            // If the queue is full, the job is dropped, and `pending` reports that. The job ignores
+            // a closed reply channel, because some callers don't wait for the reply.
             let _ = queue.try_send(Box::new(move |socket| drop(reply.send(job(socket)))));
         } else if let Some(error) = self.error() {
             let _ = reply.send(Err(error));

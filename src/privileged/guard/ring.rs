@@ -61,9 +61,10 @@
 //! like its own. Only their destination MAC address shows the difference. They pass the host's
 //! conntrack and NAT, too: see [`add_bridge_chains`].
 //!
-//! While the ring is in doubt, the node sends no reset in reply to an unknown segment. Such a reset
-//! has no ACK flag (RFC 9293 section 3.10.7.1), unlike a refusal or an abort. The rule for that
-//! comes after SNAT, so it also covers a container behind a published port.
+//! While the ring is *in doubt*, because it has just changed or one of its nodes is silent, the
+//! node sends no reset in reply to an unknown segment. Such a reset has no ACK flag (RFC 9293
+//! section 3.10.7.1), unlike a refusal or an abort. The rule for that comes after SNAT, so it also
+//! covers a container behind a published port.
 //!
 //! Some kernels refuse the rules that pass packets on, for example in a user namespace. Then the
 //! tables are *reduced*: they only hide the addresses, and hold those resets back.
@@ -94,20 +95,22 @@ use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
 
-/// The kernel's hook for ARP from this machine.
+/// The netfilter hook for ARP packets that this machine sends (`NF_ARP_OUT`).
 const ARP_OUTPUT: u32 = 1;
-/// After the chains of firewalls.
+/// A chain priority that runs after the chains of firewalls.
 const AFTER_FIREWALL: i32 = 1000;
-/// Before conntrack, which would follow connections that are not this node's.
+/// A chain priority that runs before conntrack, so that conntrack doesn't track connections that
+/// belong to another node.
 const BEFORE_CONNTRACK: i32 = -310;
-/// Right after conntrack.
+/// A chain priority that runs right after conntrack.
 const FIRST_AFTER_CONNTRACK: i32 = -195;
-/// After the forwarder's rules have marked unknown packets, and before they choose a backend.
+/// A chain priority that runs after the forwarder's rules have marked unknown packets, and before
+/// they choose a backend.
 const AFTER_CONNTRACK: i32 = -140;
-/// After the forwarder's rules have applied DNAT.
+/// A chain priority that runs after the forwarder's rules have applied DNAT.
 const AFTER_DNAT: i32 = -90;
 
-/// The families of the tables.
+/// The nftables families in which the ring has a table.
 pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 const ARP_REPLY: [u8; 2] = [0, 2];
@@ -115,24 +118,29 @@ const ARP_REPLY: [u8; 2] = [0, 2];
 const ARP_SENDER: u32 = 14;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 
-/// The TTL of a packet that has made a full circle. With each step that is left it is one more.
+/// The TTL of a packet that has made a full circle of the ring. A packet with n steps left has this
+/// TTL plus n.
 const LAST_TTL: u8 = 136;
-/// The lowest and the highest TTL in the ring. It begins below [`LAST_TTL`]: while the route to the
-/// next node changes, a copy can take the default route, and routers subtract from it, too. If it
-/// then looked like a client's packet, it would circle forever.
+/// The lowest and the highest TTL that mark a packet as being in the ring. The range begins below
+/// [`LAST_TTL`] because, while the route to the next node changes, a copy can take the default
+/// route, where routers decrement its TTL too. If it then looked like a client's packet, it would
+/// circle forever.
 pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
-/// The kernel's search for a connection also tries a listener. It gets this TCP port for that,
-/// where it finds none but the decoy.
+/// A TCP port on which only the decoy listens. `tproxy` looks for a packet's connection, and then
+/// for a listener. Given this port, it can't find a service's listener by mistake.
 const UNUSED_PORT: u16 = 7780;
-/// How long the replies to a path check's packet are admitted. The check waits for 0.4 s at most.
+/// How long the ring's rules admit replies to a path check of this node. The check waits for 0.4 s
+/// at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
-/// How long an interface counts as open after the firewall has admitted a client of a VIP on it.
+/// How long an interface stays in the set `admitted` after the host's firewall has admitted a VIP's
+/// client on it.
 const ADMISSION_LIFETIME: Duration = Duration::from_secs(600);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 
-/// The address of the decoy for an IP version. No machine has it. The launcher opens the decoy, so
-/// that it outlasts guards and daemons.
+/// The address of the decoy: a listener that gets no packets, and only lets `tproxy` tell "no
+/// connection" from "another program's connection". No machine has this address. The launcher opens
+/// the decoy, so that it outlasts guards and daemons.
 pub(crate) fn decoy_address(version: Version) -> SocketAddr {
     (
         spread_check::foreign_address(version.any_address()),
@@ -146,15 +154,17 @@ pub(super) const fn first_ttl(steps: u8) -> u8 {
     LAST_TTL.saturating_add(steps)
 }
 
-/// The content of the rules.
+/// The state from which the ring's nftables tables are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Moves {
-    /// The IPv4 addresses that drain here, each with the sender that ARP requests name instead.
+    /// The IPv4 addresses that drain on this node, each with the sender address that replaces it in
+    /// ARP requests.
     pub(super) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
     pub(super) addresses: Vec<MovedAddress>,
     /// The MAC addresses of all interfaces of this machine.
     pub(super) own_macs: BTreeSet<Mac>,
-    /// The kernel refuses the rules that pass packets on.
+    /// The kernel refuses the rules that pass packets on, so the tables contain only the other
+    /// rules.
     pub(super) is_reduced: bool,
     /// The interface of one of the VIPs is a bridge, and the host uses conntrack.
     pub(super) has_tracked_bridge: bool,
@@ -165,20 +175,22 @@ pub(super) struct Moves {
 pub(super) struct MovedAddress {
     pub(super) vip: IpAddr,
     pub(super) ring: Ring,
-    /// The kernel has it without a hold.
+    /// This node has the address without holding the VIP, so it must not answer ARP or ND for it.
     pub(super) is_hidden: bool,
     /// Set if only the proxy and the local programs at these ports may accept new connections.
     pub(super) open_ports: Option<BTreeSet<u16>>,
-    /// The number of the VIP's interface on this node.
+    /// The index of the VIP's interface on this node.
     pub(super) interface: u32,
     pub(super) interface_name: [u8; 16],
 }
 
-/// See [`Moves::rings`]. Each address has the number of its interface.
+/// The VIP addresses with their interface indexes, grouped by the MAC address of the next node and
+/// the ring's number of steps.
 type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
 
 impl Moves {
-    /// An example with all kinds of rules, which matches no packet.
+    /// A state whose tables contain all kinds of rules and match no packet, to test whether the
+    /// kernel accepts them.
     fn example() -> Self {
         let nowhere = Ipv4Addr::UNSPECIFIED;
         let ring = Ring {
@@ -217,8 +229,8 @@ impl Moves {
         }
     }
 
-    /// The addresses with a next node, by that node and the number of steps. The rules depend on
-    /// nothing else; the rest is in sets.
+    /// Groups the addresses that have a next node by that node and the ring's number of steps. Only
+    /// a change of this result needs new rules; everything else is in sets.
     fn rings(&self, family: Family) -> Rings {
         let mut rings = Rings::new();
         for moved in self.addresses_in(family) {
@@ -232,9 +244,9 @@ impl Moves {
         rings
     }
 
-    /// Writes the table of a family, or removes it if it is not needed. If the kernel has the same
-    /// rules from `installed`, only the sets are written: on a busy node the doubt changes often,
-    /// and that must not make it busier.
+    /// Builds the batch that writes the ring's table of a family, or removes it if it is not
+    /// needed. If the rules equal those of `installed`, only the sets are written. That matters on
+    /// a busy node, where `is_in_doubt` changes often and must not add more load.
     fn table(
         &self,
         name: &TableName,
@@ -295,7 +307,8 @@ impl Moves {
     }
 }
 
-/// A table with all kinds of rules, which matches no packet.
+/// The ring's IPv4 table with all kinds of rules, to probe the kernel's features. It matches no
+/// packet.
 pub(crate) fn example_table(name: &TableName) -> Batch {
     Moves::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
 }
@@ -308,7 +321,8 @@ fn trial(family: Family) -> Batch {
     batch
 }
 
-/// The rules in the kernel.
+/// Installs and renews the ring's nftables tables, and checks that their copies of packets leave
+/// the host.
 pub(super) struct MoveRules {
     table: TableName,
     /// How long the rules apply without a renewal.
@@ -316,20 +330,23 @@ pub(super) struct MoveRules {
     requests: Requests,
     /// The socket for the spare tables.
     spare_owner: Option<Arc<OwnedFd>>,
-    /// `None` if the state of the kernel is unknown.
+    /// The state from which the tables in the kernel were built. `None` if their content is
+    /// unknown.
     installed: Option<Moves>,
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
     renewals: Vec<PendingReply>,
-    /// The requests for the sets `copied` and `sent` that were not read yet.
+    /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
+    /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
-    /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a
-    /// sent copy.
+    /// For IPv4 and IPv6: how many renewals have found that copies were made but none left the
+    /// host, since one last left.
     misses: [u32; 2],
-    /// For IPv4 and IPv6: dropped copies were reported, and none has left since.
+    /// For IPv4 and IPv6: the daemon was told that the firewall drops the copies, and none has left
+    /// since.
     reported: [bool; 2],
     /// The answer to [`start_trial`](Self::start_trial), until it is read.
     trial: Option<PendingReply>,
-    /// The trial has failed.
+    /// The trial has shown that the kernel refuses the rules that pass packets on.
     pub(super) is_reduced: bool,
 }
 
@@ -356,21 +373,25 @@ impl MoveRules {
         }
     }
 
-    /// The port that the kernel names in its events of these rules' own changes.
+    /// The netlink port id of the socket for the ring's rules. Events carry it, so the guard can
+    /// ignore its own changes.
     pub(super) fn port(&self) -> u32 {
         self.requests.port()
     }
 
-    /// Asks whether the kernel has all that the rules need, without waiting. Runs at the start,
-    /// because loading modules would delay a takeover.
+    /// Starts a trial installation of the ring's rules, to see whether the kernel supports them.
+    /// Does not wait. It runs at the guard's start, because loading the modules later would delay a
+    /// takeover.
     pub(super) fn start_trial(&mut self) {
-        // A kernel without IPv6 can drain the other addresses.
+        // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
+        // addresses.
         self.requests.send(trial(Family::Ipv6).encode());
         let needed = encode_together(&[Family::Arp, Family::Ipv4].map(trial));
         self.trial = Some(self.requests.send(needed));
     }
 
-    /// The result of the trial, once.
+    /// The result of the trial installation, as soon as the kernel has answered. It is returned
+    /// only once.
     pub(super) fn take_trial(&mut self) -> Option<io::Result<()>> {
         let result = self.trial.as_mut()?.take()?;
         self.trial = None;
@@ -378,7 +399,7 @@ impl MoveRules {
         Some(result.map(drop))
     }
 
-    /// Replaces the rules if they have changed. The kernel follows them when this returns.
+    /// Replaces the ring's rules if they have changed. They are in force when this returns.
     pub(super) async fn replace(&mut self, moves: Moves) -> io::Result<()> {
         if self.installed.as_ref() == Some(&moves) {
             return Ok(());
@@ -405,10 +426,11 @@ impl MoveRules {
         Ok(())
     }
 
-    /// Keeps the rules in force, and adapts them. Does not wait for the kernel.
+    /// Renews the expiring elements of the ring's tables, and updates the rules to `moves`. Does
+    /// not wait for the kernel.
     pub(super) fn renew(&mut self, moves: Moves) {
         for family in [Family::Ipv4, Family::Ipv6] {
-            // The renewal empties both sets.
+            // Dump the sets `copied` and `sent` first, because the renewal empties them.
             if moves
                 .addresses_in(family)
                 .any(|moved| moved.ring.next.is_some())
@@ -436,8 +458,9 @@ impl MoveRules {
         is_refused
     }
 
-    /// What the renewals since the last call have found. True: the host's firewall drops the copies
-    /// for the next node. False: it did so before, but they leave again. `None`: nothing new.
+    /// Evaluates the dumps of `copied` and `sent` since the last call. `Some(true)`: the host's
+    /// firewall drops the copies for the next node. `Some(false)`: it did so before, but they leave
+    /// again. `None`: nothing new.
     pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
         let reported = self.reported;
@@ -447,7 +470,8 @@ impl MoveRules {
         self.dumps.retain_mut(|(family, [copied, sent])| {
             let at = usize::from(*family == Family::Ipv6);
             let misses = &mut self.misses[at];
-            // The kernel answers in the order of the requests.
+            // `sent` was requested last, and the kernel answers in order. So when it has arrived,
+            // both have.
             let Some(sent) = sent.take() else { return true };
             match (copied.take().and_then(has_elements), has_elements(sent)) {
                 (_, Some(true)) => {
@@ -462,7 +486,8 @@ impl MoveRules {
             }
             false
         });
-        // One miss can be a copy that was on its way while the sets were emptied.
+        // Report only from the second miss on. A single one can be a copy that was on its way while
+        // the sets were emptied.
         let has_missed = self
             .misses
             .into_iter()
@@ -471,19 +496,21 @@ impl MoveRules {
         (has_missed || self.reported != reported).then_some(self.reported.contains(&true))
     }
 
-    /// Whether the host's firewall drops the copies of a present ring.
+    /// Whether the host's firewall currently drops the packets that this node passes on in a ring.
     pub(super) fn are_copies_dropped(&self) -> bool {
         self.misses.iter().any(|misses| *misses > 1)
     }
 
-    /// Lets the next change write all tables, because the kernel may have other ones.
+    /// Makes the next change rewrite all of the ring's tables, because their content in the kernel
+    /// is no longer known.
     pub(super) fn mark_as_unknown(&mut self) {
         self.installed = None;
     }
 
     /// Waits until the kernel has carried out all requests.
     pub(super) async fn finish(&self) {
-        // The requests are carried out in their order, and this one changes nothing.
+        // Send a request that changes nothing, and wait for it. Requests run in order, so all
+        // earlier ones are done then.
         let _ = self
             .requests
             .send(dump_elements(Family::Arp, &self.table, "draining"))
@@ -499,11 +526,12 @@ impl MoveRules {
         }
     }
 
-    /// Rewrites the tables that are needed, and removes the others. Returns the answer that
-    /// matters, if there is one.
+    /// Rewrites the ring's tables that are needed, and removes the others. Returns the pending
+    /// reply for the main tables that are or were in use, if there are any.
     fn send(&self, moves: &Moves) -> Option<PendingReply> {
         let installed = self.installed.as_ref();
-        // The kernel may lack the other families, so each of them gets a request of its own.
+        // The families that are in use share one request. Each other family gets a removal of its
+        // own, which may fail because the kernel lacks that family.
         let (needed, mut others): (Vec<Family>, Vec<Family>) =
             FAMILIES.into_iter().partition(|family| {
                 moves.has_table(*family) || installed.is_some_and(|old| old.has_table(*family))
@@ -522,7 +550,8 @@ impl MoveRules {
             })
         };
         let reply = send(&self.table, &needed);
-        // The rules work without spare tables, which an old kernel refuses.
+        // Ignore the result for the spare tables: old kernels refuse them, and the ring works
+        // without them.
         let spare = self.table.spare();
         send(&spare, &needed);
         for family in others {
@@ -533,7 +562,8 @@ impl MoveRules {
     }
 }
 
-/// The table that keeps other machines from learning that this one has a VIP.
+/// Builds the ARP table that keeps other machines from learning that this node has the address of a
+/// draining VIP.
 fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
     let draining = &moves.draining;
     let mut batch = Batch::rewrite(
@@ -558,7 +588,8 @@ fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
     let request = if moves.is_reduced {
-        // The kernel repeats its request with another sender when the VIP is gone.
+        // Reduced rules can't rewrite the sender, so they drop the request. The kernel repeats it
+        // with another sender when the VIP is gone.
         sender(Rule::new()).in_set("draining").drop()
     } else {
         sender(Rule::new())
@@ -569,42 +600,46 @@ fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
     batch
 }
 
-/// A packet to an address in this set.
+/// A rule that matches packets whose destination address is in `set`.
 fn to(version: Version, set: &str) -> Rule {
     version.destination(Rule::new()).in_set(set)
 }
 
-/// A frame for another machine, which only crosses a bridge of this one.
+/// A rule that matches Ethernet frames for another machine, which only cross a bridge of this one.
 fn crossing() -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.load(Header::Link, 0, 6, 0).not_in_set("own_macs")
 }
 
-/// Continues `rule` for a packet of another machine.
+/// Continues `rule` for a packet from another machine, which has not arrived on `lo`.
 fn from_network(rule: Rule) -> Rule {
     rule.load_meta(Meta::InputInterface, 0)
         .differs_from(&interface_name("lo"))
 }
 
-/// Loads the packet's destination and input interface, as in the set `places`.
+/// Loads the packet's destination address and input interface, as a key for the sets `places` and
+/// `admitted`.
 fn place(version: Version, rule: Rule) -> Rule {
     version
         .destination(rule)
         .load_meta(Meta::InputInterface, version.next_register())
 }
 
-/// Continues `rule` for a packet from an interface that the host's firewall may block.
+/// Continues `rule` for a packet from an interface that the host's firewall may block: not the
+/// VIP's own interface, and none on which the firewall has admitted a client of the VIP.
 fn from_doubtful_interface(version: Version, rule: Rule) -> Rule {
     let elsewhere = place(version, from_network(rule)).not_in_set("places");
     place(version, elsewhere).not_in_set("admitted")
 }
 
-/// Continues `rule` for a packet that is on its way round the ring.
+/// Continues `rule` for a packet whose TTL shows that it is in the ring and has not made a full
+/// circle yet.
 fn has_steps_left(version: Version, rule: Rule) -> Rule {
     version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
 }
 
-/// Adds the chains that decide which packets are passed on.
+/// Adds the chains that decide whether a packet stays on this node or is passed on to the next node
+/// of the ring.
 fn add_decisions(batch: &mut Batch, version: Version) {
     let is_back = |rule| {
         version
@@ -707,7 +742,7 @@ fn add_decisions(batch: &mut Batch, version: Version) {
     batch.add_rules("unclaimed", &rules);
 }
 
-/// Adds the chains that the kernel calls.
+/// Adds the ring's base chains, which hook into prerouting and input.
 fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let in_ring = to(version, "passed_on");
     let loopback = interface_name("lo");
@@ -757,8 +792,8 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node
-    // may be their router.
+    // Match only packets that arrive on the VIP's own interface, as those of the ring do. Packets
+    // from other networks are left alone, because this node may be their router.
     let on_its_interface = place(version, Rule::new()).in_set("places");
     let from_client = version
         .ttl(in_ring.clone())
@@ -807,8 +842,9 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     );
 }
 
-/// Adds the chains for a bridge whose guests are clients of the VIP. They would turn conntrack on,
-/// so other hosts don't get them. `proxied` is the rule for the proxy's connections.
+/// Adds the chains for a bridge whose guests are clients of the VIP. Only a host that already uses
+/// conntrack gets them, because they would switch it on. `proxied` is the rule for the proxy's
+/// connections.
 ///
 /// The replies of another node to a guest cross the bridge. A stateful firewall drops them unless
 /// conntrack has also seen the guest's packets, so these are passed on only after conntrack. And
@@ -832,7 +868,8 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
     batch.add_rule("guests", &to_holder.keep_destination(version));
 }
 
-/// Adds the chains that drop replies of this node. They change no packet.
+/// Adds the chains that suppress replies of this node: resets while the ring is in doubt, and echo
+/// replies and neighbour advertisements for a VIP that it doesn't hold.
 fn add_silencing(batch: &mut Batch, version: Version) {
     batch.add_filter_chain(
         "postrouting",
@@ -884,8 +921,9 @@ fn add_silencing(batch: &mut Batch, version: Version) {
     }
 }
 
-/// Adds the chains that keep new clients from a program that may serve only on the holder. They come
-/// from the node itself, or have an old entry in their ARP cache.
+/// Adds the chains that keep a draining node from accepting new connections for programs that may
+/// serve only on the holder. Such clients run on the node itself, or have a stale entry in their
+/// ARP cache.
 fn add_closed_ports(batch: &mut Batch, version: Version) {
     batch.add_chain(
         "closed",
@@ -915,13 +953,14 @@ fn add_closed_ports(batch: &mut Batch, version: Version) {
     );
 }
 
-/// Adds the chains that let this node check a VIP that it has itself.
+/// Adds the chains that send this node's path checks out although it has the VIP's address itself,
+/// and let their replies in.
 fn add_path_checks(batch: &mut Batch, version: Version) {
     let (kind, length) = version.connection();
     let key = (kind << 6 | TYPE_PROTOCOL, length + 4);
     batch.add_dynamic_set("checks", key, None);
-    // A key has the address and the port of the check's socket, then those of the service, then
-    // the protocol.
+    // A key of the set `checks` has the address and port of the check's socket, then those of the
+    // service, then the protocol. In a reply, source and destination are swapped.
 
     let reply = version.source_and_port(version.destination_and_port(Rule::new(), 0), length / 8);
     let with_protocol = |ends: Rule| ends.load_meta(Meta::IpProtocol, length / 4);
@@ -953,16 +992,17 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     );
     batch.add_rule("check_reply", &deliver(reply));
 
-    // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone
-    // opens no connection, and the proxy itself answers this datagram. With a higher TTL the copy
-    // would leave again.
+    // Admit only a SYN or the exact datagram of a UDP path check, so that a stranger who guesses a
+    // check's port gets nothing else to the service. A SYN alone opens no connection, and the proxy
+    // itself answers that datagram. The TTL has to be below that of a new check, or the copy would
+    // be sent out again.
     let returned = version
         .ttl(Rule::new())
         .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
     let datagram = returned.clone().only_udp();
     let datagram = datagram.bytes_are(Header::Transport, 4, &udp_length.to_be_bytes());
-    // A rule compares at most 16 bytes at once.
+    // Compare the payload in pieces, because one nftables comparison takes at most 16 bytes.
     let parts = (UDP_HEADER..)
         .step_by(16)
         .zip(path_check::QUESTION.chunks(16));
@@ -1090,9 +1130,10 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
     }
 }
 
-/// An address of the IP version of `vip` that stands for a machine. The rules need one, and the
-/// machine may have none on the VIP's network. It is reserved (RFC 1112 section 4) or link-local
-/// (RFC 4291 appendix A), and never appears in a packet.
+/// A made-up next-hop address for the machine with this MAC address, of the same IP version as
+/// `vip`. The `dup` expression needs an IP address, and the machine may have none on the VIP's
+/// network. The address is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and
+/// never appears in a packet.
 pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
     match vip {
         IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),

@@ -10,10 +10,11 @@ use crate::netlink::rule::Header;
 use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
-/// Before the rules of the ring, which look for the proxy's listener, and before conntrack.
+/// A chain priority that runs before conntrack, and before the rules of the ring, which look for
+/// the proxy's listener.
 const PRIORITY: i32 = -320;
 
-/// Rewrites the table.
+/// Builds the nftables table that gives the proxy the clients of the shared `ports`.
 pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     let mut batch = Batch::rewrite(
         Family::Inet,
@@ -42,12 +43,14 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
                 .bytes_are(Header::Network, offset, &octets(vip.ip()));
             rule.protocol_is(port.transport.number())
         };
-        // A node without the VIP may be a router on the way to its holder.
+        // Match only if the VIP is a local address, because a node without the VIP may be a router
+        // on the way to its holder.
         let to_vip = with_vip_at(version.destination_offset)
             .destination_port_is(vip.port())
             .only_to_this_host();
         batch.add_rule("prerouting", &to_vip.deliver_to(listener).accept());
-        // An accepted TCP connection has the VIP's port by itself.
+        // Only UDP replies need their source port rewritten. An accepted TCP connection already has
+        // the VIP's port.
         if port.transport == Transport::Udp {
             let reply = with_vip_at(version.source_offset).bytes_are(
                 Header::Transport,

@@ -25,15 +25,17 @@ use std::ops::Range;
 
 use super::address::{LOOPBACK, MAIN_TABLE, Route, Tables, subnet};
 
-/// The number of the first routing table, less [`TABLES_PER_INSTANCE`].
+/// The base for the numbers of the source routing tables. A daemon's tables begin at this plus its
+/// instance number times [`TABLES_PER_INSTANCE`].
 const FIRST_TABLE: u32 = 7_780_000;
-/// Each interface with VIPs has a table.
+/// How many routing table numbers are reserved for each daemon. Each interface with VIPs uses one.
 const TABLES_PER_INSTANCE: u32 = 1000;
 
 /// The first address and the prefix length of a network.
 type Network = (IpAddr, u8);
 
-/// A route or a rule. In their order, each comes after those that it needs.
+/// A route or a rule of the source routing. The variants are ordered so that sorted entries can be
+/// added one after the other: link routes, routes through gateways, then rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Entry {
     Route {
@@ -52,7 +54,7 @@ pub(super) enum Entry {
 pub(super) enum Path {
     Link(u32),
     Gateway(u32, IpAddr),
-    /// The search continues in the main table.
+    /// A `throw` route: the lookup leaves this table and continues in the main table.
     Throw,
 }
 
@@ -62,7 +64,7 @@ pub(super) fn table_numbers(instance: u8) -> Range<u32> {
     first..first + TABLES_PER_INSTANCE
 }
 
-/// The entries that the kernel has for these tables.
+/// The source routing entries that the kernel has now in the routing tables with these numbers.
 pub(super) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
     let routes = kernel
         .routes
@@ -89,7 +91,8 @@ pub(super) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> 
         .collect()
 }
 
-/// The entries that the addresses `vips` on an interface need. There are none in usual networks.
+/// The source routing entries that the addresses `vips` on an interface need. There are none unless
+/// a VIP's subnet is also on another interface.
 pub(super) fn needed(
     kernel: &Tables,
     interface: u32,
@@ -111,7 +114,8 @@ pub(super) fn needed(
     plan(&own, &kernel.routes, interface, vips, table)
 }
 
-/// `own` are the subnets of this machine, each with its interface.
+/// Computes the source routing entries for the `vips` on an interface. `own` has the subnets of
+/// this machine, each with its interface.
 fn plan(
     own: &[(u32, Network)],
     routes: &[Route],
@@ -124,7 +128,8 @@ fn plan(
     for vip in vips.iter().copied().filter(IpAddr::is_ipv4) {
         let around = || own.iter().filter(|(_, network)| contains(*network, vip));
         let shared = around().any(|(other, _)| *other != interface);
-        // The VIP's interface shows the subnet best, if it has an address there.
+        // Take the subnet from the VIP's own interface if that has an address in it, and otherwise
+        // the longest matching prefix.
         let best = around().max_by_key(|(other, (_, prefix))| (*other == interface, *prefix));
         if let Some((_, network)) = best.filter(|_| shared) {
             subnets.insert(*network);

@@ -28,21 +28,24 @@ use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_wire::spread_check;
 
 const FAMILY: Family = Family::Netdev;
-/// The priority of the chains: after the fence.
+/// The priority of the spreading chains. They run after those of the fence.
 const PRIORITY: i32 = 10;
-/// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first
-/// fragment has the ports.
+/// The offset and the mask of the flag "more fragments" and the fragment offset in the IPv4 header.
+/// Fragments are not spread, because only the first one has the ports.
 const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
-/// All nodes have to hash alike.
+/// The seed of the hash that selects a client's bucket. It is fixed, because all nodes have to
+/// choose the same bucket.
 const SEED: u32 = 7780;
-/// How long the set `reached` has an address: until the next check has come back.
+/// How long an address stays in the set `reached` after a test datagram has come back: long enough
+/// for the next one to return.
 const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(300));
 
-/// A VIP, with shares if all nodes serve it.
+/// What the spreading rules need to know about a VIP. It has shares only with `active = "all"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpreadVip {
     pub(super) addresses: Vec<IpAddr>,
-    /// Without the peer, which the rules don't depend on.
+    /// The nodes' shares of the clients. `peer` is left unset, so that a new peer doesn't cause a
+    /// rewrite of the rules.
     pub(super) shares: Shares,
     pub(super) interface: Link,
 }
@@ -55,7 +58,8 @@ pub(super) struct Link {
     pub(super) mac: Mac,
 }
 
-/// Replaces the table. `lifetime`: how long it applies without a [`renewal`].
+/// Builds the batch that replaces the spreading table. Its rules apply for `lifetime` unless a
+/// [`renewal`] follows.
 pub(super) fn table(
     name: &TableName,
     vips: &[SpreadVip],
@@ -102,14 +106,15 @@ pub(super) fn table(
     batch
 }
 
-/// Keeps the table in force.
+/// Builds the batch that renews the VIPs in the spreading table, so that its rules stay in force.
 pub(super) fn renewal(name: &TableName, vips: &[SpreadVip], lifetime: Duration) -> Batch {
     let mut batch = Batch::new(FAMILY, name);
     add_vips(&mut batch, vips, lifetime);
     batch
 }
 
-/// The requests for the addresses whose checks have come back, one for each IP version.
+/// The requests that dump the addresses whose test datagrams have come back, one for each IP
+/// version.
 pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
     Version::ALL.map(|version| dump_elements(FAMILY, name, &version.named("reached")))
 }
@@ -127,8 +132,8 @@ fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
     }
 }
 
-/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes MAC
-/// addresses.
+/// A rule that matches Ethernet frames of an IP version. It tests the interface type because nft(8)
+/// otherwise can't read its own listing of a rule that changes MAC addresses.
 fn frame(version: Version) -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.meta_is(Meta::EtherType, &version.ether_type)
@@ -142,7 +147,8 @@ fn add_spreading(
     vips: &[&SpreadVip],
     ports: &[SpreadPorts],
 ) {
-    // Usually all VIPs have the same nodes.
+    // Group the VIPs that have the same shares, so that they need only one rule. Usually that is
+    // all of them.
     let mut groups: Vec<(&Shares, Vec<IpAddr>)> = Vec::new();
     for vip in vips
         .iter()
@@ -177,7 +183,8 @@ fn add_spreading(
         );
 
         let buckets = shares.buckets();
-        // A packet of an own bucket finds no element, and stays here.
+        // The map has only the buckets of other nodes. A packet of this node's own bucket finds no
+        // element, and stays here.
         let others = (0_u32..).zip(&buckets).filter(|(_, mac)| **mac != link.mac);
         let others: Vec<_> = others
             .map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0))
@@ -229,8 +236,8 @@ fn add_spreading(
     );
 }
 
-/// Continues if the transport header follows the IP header at once. That excludes the fragments of
-/// IPv6.
+/// Continues `rule` if the header of `transport` directly follows the IP header. That excludes IPv6
+/// fragments.
 fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
     rule.bytes_are(
         Header::Network,
@@ -276,7 +283,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     let request =
         with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     let request = version.source(request).in_set(&vips);
-    // The checksums stay the same when the addresses are swapped.
+    // Swap the source and destination addresses. That leaves the checksums valid.
     let swapped =
         version
             .source(request)
@@ -295,8 +302,8 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     );
 }
 
-/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's MAC
-/// address.
+/// Completes `rule` so that it sends a packet for one of `addresses` out of the interface, with
+/// this machine's MAC address as the source.
 fn send(
     batch: &mut Batch,
     rule: Rule,

@@ -24,16 +24,17 @@ use tokio::io::unix::AsyncFd;
 
 /// The largest packet in bytes. The largest configuration fits.
 const MAX_PACKET: usize = 128 * 1024;
-/// How many packets can wait until the other process has read earlier ones.
+/// How many unsent packets a channel queues while the other process doesn't read.
 const MAX_WAITING: usize = 16;
 
-/// A process that sends nothing for this long hangs, and the wait for its end is over.
+/// When waiting for another process to exit, it counts as hung after this long without a message.
 const END_TIMEOUT: Timespec = Timespec {
     tv_sec: 5,
     tv_nsec: 0,
 };
 
-/// One end of the connection. A call blocks only if its description says that it waits.
+/// One end of a connection between two of this program's processes. A method blocks only if its
+/// description says that it waits.
 pub struct Channel {
     socket: OwnedFd,
     buffer: Vec<u8>,
@@ -87,7 +88,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Sends the messages that wait. The rest stays if the other process has left too many unread.
+    /// Sends the queued messages. Those that don't fit into the socket stay queued for the next
+    /// call.
     pub(crate) fn flush(&self) -> io::Result<()> {
         let mut waiting = self.waiting.borrow_mut();
         while let Some(packet) = waiting.front() {
@@ -111,9 +113,10 @@ impl Channel {
         send_packet(self.as_fd(), &encode(message)?, attached)
     }
 
-    /// Closes this direction, and waits until the other process has closed its end or hangs.
+    /// Shuts down the sending direction, and waits until the other process has closed its end or
+    /// hangs.
     pub(crate) fn finish(self) {
-        // Fails if the other process is dead.
+        // The shutdown fails only if the other process is dead already.
         let _ = shutdown(&self.socket, Shutdown::Write);
         self.wait_for_end(Some(&END_TIMEOUT));
     }
@@ -158,8 +161,8 @@ impl Channel {
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
         let mut into = [io::IoSliceMut::new(&mut self.buffer)];
         let mut receive = || recvmsg(&self.socket, &mut into, &mut ancillary, flags);
-        // If the other process died with unread messages, the kernel reports that before it
-        // delivers the last messages of that process.
+        // Read again after `ECONNRESET`. If the other process died with unread messages, the kernel
+        // reports that first, and only then delivers the last messages of that process.
         let received = receive().or_else(|error| match error {
             Errno::CONNRESET => receive(),
             other => Err(other),
@@ -182,7 +185,8 @@ impl Channel {
     }
 }
 
-/// Never blocks. Several threads can send on one socket.
+/// Sends one packet, with an optional file descriptor. Never blocks, and several threads can send
+/// on one socket.
 pub(super) fn send_packet(
     socket: BorrowedFd<'_>,
     packet: &[u8],
@@ -199,7 +203,8 @@ pub(super) fn send_packet(
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    // Enough for an order or a report, of which each interval has one for every VIP.
+    // 64 bytes hold a typical order or report without a reallocation. There is one of each per VIP
+    // in every interval.
     let bytes = postcard::to_extend(message, Vec::with_capacity(64)).map_err(io::Error::other)?;
     if bytes.len() > MAX_PACKET {
         return Err(io::Error::new(
@@ -210,7 +215,7 @@ pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The messages in these bytes, one after the other.
+/// Decodes all messages in `bytes`, which follow each other without a separator.
 pub(crate) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<T>> {
     let mut messages = Vec::new();
     while !bytes.is_empty() {

@@ -1,5 +1,5 @@
-//! The launcher's child processes. They are known by their ids, because only those outlast an
-//! upgrade of the launcher.
+//! The launcher's child processes. They are stored as process ids, because `std::process::Child`
+//! would not outlast the `exec` in an upgrade of the launcher.
 
 use std::io;
 use std::process::Command;
@@ -15,7 +15,8 @@ use super::Role;
 const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A process whose exit status has not been collected. Until then no other process can get its id.
+/// The id of a child process that has not been reaped yet. Until then no other process can get this
+/// id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Child(u32);
 
@@ -32,7 +33,7 @@ impl Child {
     }
 
     pub(super) fn signal(self, signal: Signal) {
-        // The process may have ended.
+        // The kill fails only if the process has ended.
         let _ = self.id().map(|id| kill_process(id, signal));
     }
 
@@ -42,7 +43,8 @@ impl Child {
     }
 }
 
-/// The processes that may still run beside the daemon.
+/// The launcher's child processes other than the current daemon: guards, forwarders, and new and
+/// old daemons.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Helpers(Vec<(Role, Child)>);
 
@@ -51,7 +53,7 @@ impl Helpers {
         self.0.push((role, child));
     }
 
-    /// False if the process has ended.
+    /// Removes a process from the list. Returns false if it was not there, because it has ended.
     pub(super) fn remove(&mut self, child: Child) -> bool {
         self.0.extract_if(.., |(_, known)| *known == child).count() > 0
     }
@@ -72,9 +74,9 @@ impl Helpers {
             .retain(|(_, child)| matches!(child.collect(), Ok(None)));
     }
 
-    /// After the daemon's end, other daemons must not keep its ports. The guards end by themselves
-    /// when they have removed its VIPs. A forwarder also ends with its daemon, but the next one
-    /// doesn't have to wait for that.
+    /// Cleans up after the daemon has ended. Kills new and old daemons, which would keep its ports,
+    /// and waits up to `GUARD_TIMEOUT` for the guards to remove its VIPs and exit. A forwarder
+    /// exits by itself, and the next daemon need not wait for that.
     pub(super) async fn await_end(&mut self) {
         self.kill(Role::NewDaemon);
         self.kill(Role::OldDaemon);

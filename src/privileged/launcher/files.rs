@@ -20,19 +20,21 @@ use sha2::{Digest, Sha256};
 use crate::guard::clock;
 use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 
-/// The launcher stores at most this many copies that no daemon has applied yet.
+/// The launcher stores at most this many versions of the configuration files that no daemon has
+/// applied yet.
 const MAX_CANDIDATES: usize = 8;
 
 /// Identifies the content of [`Files`].
 pub type FilesDigest = [u8; 32];
 
-/// The configuration file, secrets, token and certificate at one moment. They can be invalid.
+/// A copy of the configuration file and of the secrets, token and certificates that it names, taken
+/// at one moment. The content can be invalid.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Files {
     config: FileCopy,
     named: Vec<FileCopy>,
-    /// The defaults of `vip.interface` at that moment. Launcher and daemon have to agree on them,
-    /// also after a link has lost its address.
+    /// The defaults of `vip.interface` when the files were read. They are stored because launcher
+    /// and daemon have to agree on them, even after a link has lost its address.
     #[serde(default)]
     interfaces: BTreeMap<String, String>,
 }
@@ -110,7 +112,8 @@ impl FileCopy {
         let read = |file: File| {
             let mode = file.metadata()?.permissions().mode() & 0o777;
             let mut bytes = Vec::new();
-            // One byte more, so that the reader of the copy can see that the file is too large.
+            // Read one byte more than the limit, so that the reader of the copy can see that the
+            // file is too large.
             file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes)?;
             Ok(Content::Read { mode, bytes })
         };
@@ -165,20 +168,21 @@ fn named_files(mut config: Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The copies that the launcher has read. They outlast its upgrade as JSON, so a new field needs a
-/// default.
+/// The versions of the configuration files that the launcher has read. They outlast its upgrade as
+/// JSON, so a new field needs a default.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct FileStore {
     /// The files with which the daemon runs. After a crash the next daemon starts with them.
     working: Option<Stored>,
-    /// The files that were read since then, the oldest first.
+    /// The versions of the files that were read after the working one, oldest first. A daemon may
+    /// be about to apply one.
     candidates: Vec<Stored>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
     files: Files,
-    /// `None` if the file has mistakes.
+    /// The parsed configuration, computed at its first use. `None` if the file has mistakes.
     #[serde(skip)]
     config: OnceCell<Option<Config>>,
 }
@@ -196,7 +200,7 @@ impl FileStore {
             config: OnceCell::new(),
         });
         let stored = &self.candidates[self.candidates.len() - 1];
-        // Parsed now, because the start of a guard must not wait for that.
+        // Parse the configuration now, so that the start of a guard doesn't have to wait for that.
         stored.config();
         &stored.files
     }
@@ -213,8 +217,8 @@ impl FileStore {
                 |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
             store.candidates.iter().position(is_selected)
         };
-        // Before an upgrade, the launcher may not have understood the file, and so not have read
-        // the files that it names.
+        // If no candidate matches, read the files again. Before its upgrade the launcher may not
+        // have understood the configuration, and so has not read the files that it names.
         let found = find(self).or_else(|| {
             self.read(path);
             find(self)
@@ -291,7 +295,7 @@ mod tests {
         let second = write("second");
         store.read(&path);
         fs::remove_file(&path).unwrap();
-        // As in an upgrade of the launcher.
+        // Pass the store through JSON, as an upgrade of the launcher does.
         let mut store: FileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
         assert_eq!(names(&store), ["second", "first"]);
         assert!(store.keep(second, &path) && !store.keep(first, &path));

@@ -10,7 +10,8 @@ use std::io;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// A pipe that is ready takes this many bytes without blocking (`PIPE_BUF`).
+/// Log lines are cut to this length, because a writable pipe takes this many bytes without blocking
+/// (`PIPE_BUF`).
 const LONGEST_LINE: usize = 4096;
 
 pub(crate) fn error(message: impl Display) {
@@ -21,8 +22,8 @@ pub(crate) fn warn(message: impl Display) {
     write_line(&format!("warning: {message}\n"));
 }
 
-/// Drops the line if the disk is full or the reader of the pipe has stopped: the process must
-/// continue.
+/// Writes a line to standard error without blocking. The line is dropped if the disk is full or the
+/// reader of the pipe has stopped, because the process must continue.
 fn write_line(line: &str) {
     let log = io::stderr();
     let line = with_priorities(line);
@@ -47,7 +48,8 @@ pub fn with_priorities(text: &str) -> String {
     }
 }
 
-/// A hint or an excerpt has the priority of the error or warning above it.
+/// Prefixes each line with its syslog priority. A hint or an excerpt gets the priority of the error
+/// or warning above it.
 fn add_priorities(text: &str) -> String {
     let mut priority = "<3>";
     let add = |line: &str| {

@@ -15,7 +15,7 @@
 //! The launcher treats the daemon as hostile. It does only what the configuration names, and passes
 //! that limit on to guard and forwarder as their scope (`scope.rs`).
 //!
-//! For an upgrade it starts a new daemon beside the old one, and then becomes the new program
+//! For an upgrade it starts a new daemon beside the old one, and then executes the new binary
 //! itself, with the same process id.
 
 pub mod channel;
@@ -52,24 +52,25 @@ use self::scope::Scope;
 pub use self::process::main;
 pub use self::signals::Signals;
 
-/// The launcher answers at once, unless it waits for a disk or the machine is overloaded.
+/// How long the daemon waits for a reply of the launcher. The launcher answers at once, unless it
+/// waits for a disk or the machine is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process that the launcher starts for the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// Puts VIPs on the network.
+    /// The guard, which puts VIPs on the network.
     Guard,
-    /// Lets the kernel forward connections.
+    /// The forwarder, which makes the kernel forward connections.
     Forwarder,
-    /// Prepares itself to replace the daemon.
+    /// A daemon that is starting, in order to replace the running one.
     NewDaemon,
-    /// Was replaced, and finishes its open connections.
+    /// A daemon that was replaced, and finishes its open connections.
     OldDaemon,
 }
 
 impl Role {
-    /// The command with which this program takes the role.
+    /// The subcommand of `chinthe` that starts a process in this role.
     const fn command(self) -> &'static str {
         match self {
             Self::Guard => "guard",
@@ -79,8 +80,8 @@ impl Role {
     }
 }
 
-/// What the daemon asks for. During an upgrade the launcher is an older version, so new requests
-/// and roles go at the end.
+/// A request from the daemon to the launcher. During an upgrade the launcher is an older version
+/// and variants are encoded by position, so new requests and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Start a guard or a forwarder, which takes its orders from the attached socket.
@@ -89,24 +90,24 @@ pub enum Request {
     Kill(Role),
     /// Bind the attached socket to an address on which a service listens.
     Bind(SocketAddr),
-    /// Answer with an error unless the installed program is the running one.
+    /// Reply with an error if the installed binary is another file than the running one.
     CheckProgram,
-    /// Start a new daemon, which gets the attached socket in a first reply.
+    /// Start a new daemon, and pass it the attached socket, which connects it to the old daemon.
     StartNewDaemon {
         /// Start the installed binary instead of the running one.
         upgrade: bool,
     },
-    /// From a new daemon: it is the daemon from now on.
+    /// Sent by a new daemon: treat the sender as the running daemon from now on.
     TakeOver,
-    /// Become the program of the daemon.
+    /// Execute the daemon's binary, so that the launcher has the same version.
     Upgrade,
     /// Open a socket for the `vrrp` of the VIP with this name.
     OpenVrrp(String),
-    /// Read the [`Files`].
+    /// Read the configuration and the files that it names, and reply with the [`Files`].
     ReadFiles,
-    /// The daemon runs with these files from now on.
+    /// The daemon runs with the files that have this digest. Keep them for a restart after a crash.
     KeepFiles(FilesDigest),
-    /// The files with which the last daemon ran, if there was one.
+    /// Reply with the files with which the last daemon ran, if there was one.
     WorkingFiles,
 }
 
@@ -117,8 +118,8 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
 }
 
-/// The answer to a request: the number of the system's error, if there was one. An opened file is
-/// attached.
+/// The launcher's reply to a request: `Ok`, or the `errno` of the failure. A file or socket that
+/// was requested is attached.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply(pub Result<(), i32>);
 
@@ -126,14 +127,14 @@ pub struct Reply(pub Result<(), i32>);
 /// it, so the control loop must not call them. The others never block.
 pub struct Launcher {
     socket: OwnedFd,
-    /// Locked from a request to its reply.
+    /// The channel for the launcher's replies. It is locked from a request until its reply.
     replies: Mutex<Replies>,
-    /// The launcher's `/proc/PID/stat`. It stays open, because the control loop reads it ten times
-    /// a second.
+    /// The launcher's `/proc/PID/stat`, which shows whether it is stopped. The file stays open,
+    /// because the control loop reads it many times a second.
     stat: Option<File>,
 }
 
-/// The receiving side of the connection.
+/// The receiving side of the daemon's connection to the launcher.
 struct Replies {
     channel: Channel,
     /// The launcher has not answered the latest request.
@@ -145,12 +146,13 @@ impl Launcher {
     /// with its launcher. A daemon that replaces another one also gets its connection to that one.
     pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
-        // Soon some threads have no capabilities while others still have them. The kernel checks
-        // ptrace access for each thread, so an old daemon with the same user could write to their
-        // common memory.
+        // Forbid ptrace. During the start some threads lose their capabilities while others still
+        // have them. The kernel checks ptrace access per thread, so an old daemon with the same
+        // user could otherwise write to their shared memory.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
-        // The launcher may have died before the line above.
+        // Check that the launcher is still alive: it may have died before `die_with_launcher` took
+        // effect. In an upgrade, this first message brings the link to the old daemon.
         let old_daemon = match channel.receive::<Reply>()? {
             Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
             Received::Nothing => None,
@@ -178,24 +180,25 @@ impl Launcher {
         self.send(&Request::Start(role), Some(socket))
     }
 
-    /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running
-    /// one.
+    /// Makes the launcher start a new daemon, which gets `socket`. With `upgrade` it runs the
+    /// installed binary, otherwise the running one.
     pub fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::StartNewDaemon { upgrade }, Some(socket))
     }
 
-    /// Makes this new daemon the one that gets the signals, and that is replaced if it dies.
+    /// Tells the launcher that this new daemon is now the running one, which gets the signals and
+    /// is restarted if it dies.
     pub fn take_over(&self) -> io::Result<()> {
         self.send(&Request::TakeOver, None)
     }
 
-    /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for
-    /// some milliseconds.
+    /// Makes the launcher execute the same binary as this daemon. Other requests wait for some
+    /// milliseconds meanwhile.
     pub fn upgrade(&self) -> io::Result<()> {
         self.send(&Request::Upgrade, None)
     }
 
-    /// Whether the installed program is another file than the running one.
+    /// Whether the installed binary is another file than the running one.
     pub fn has_new_program(&self) -> bool {
         self.request(&Request::CheckProgram, None).is_err()
     }
@@ -205,8 +208,8 @@ impl Launcher {
         self.send(&Request::Kill(role), None)
     }
 
-    /// Binds the socket of a service and sets `IP_TRANSPARENT`. Without the permission, the
-    /// launcher does it.
+    /// Binds the socket of a service and sets `IP_TRANSPARENT`. If this process lacks the
+    /// permission, the launcher does both.
     pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
         let bind = || Ok(rustix::net::bind(socket, &address)?);
         match make_transparent(socket).and_then(|()| bind()) {
@@ -214,7 +217,8 @@ impl Launcher {
             bound => return bound,
         }
         match self.request(&Request::Bind(address), Some(socket)) {
-            // The launcher does not find the address in the files that it has read.
+            // The launcher refuses an address that is not in the files that it has read. Try a
+            // plain bind then, without `IP_TRANSPARENT`.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
             bound => bound.map(drop),
         }
@@ -257,7 +261,8 @@ impl Launcher {
             .as_ref()
             .and_then(|stat| stat.read_at(&mut start, 0).ok())
             .unwrap_or(0);
-        // The state follows the name, which is in brackets and has at most 15 bytes.
+        // In `/proc/PID/stat` the state follows the process name, which is in parentheses and has
+        // at most 15 bytes.
         let start = String::from_utf8_lossy(&start[..length]);
         start
             .rsplit(") ")
@@ -278,7 +283,8 @@ impl Launcher {
         let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
         let deadline = Instant::now() + REPLY_TIMEOUT;
         if replies.is_pending {
-            // The answer to an earlier request comes too late.
+            // An earlier request has timed out. Discard its late reply, so that it isn't taken for
+            // the reply to this one.
             replies.channel.receive_until::<Reply>(deadline)?;
             replies.is_pending = false;
         }
@@ -300,7 +306,8 @@ impl Launcher {
 /// Takes all privileges from the calling thread and from those that it starts later.
 pub fn drop_privileges(user: &User) -> io::Result<()> {
     user.drop_privileges()?;
-    // The kernel forgets this setting when a thread changes its user or capabilities.
+    // Set the parent-death signal again, because the kernel clears it when a thread changes its
+    // user or capabilities.
     die_with_launcher()
 }
 
@@ -308,9 +315,10 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
 /// daemon's socket and its scope on standard input. `run` gets that socket, the scope, and the
 /// channel on which further scopes arrive.
 ///
-/// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and
-/// then closes the channel. systemd's watchdog sends `SIGABRT` to all processes; then guard and
-/// forwarder have to clean up. `abort` still works.
+/// The process ignores the signals that are sent to its whole group, because the daemon first has
+/// to hand its VIPs over, and then closes the channel. That includes `SIGABRT`, which systemd's
+/// watchdog sends to all processes: guard and forwarder have to survive it to clean up. A call of
+/// `abort` still ends the process.
 pub(crate) fn run_as(
     role: Role,
     capabilities: CapabilitySet,
@@ -337,8 +345,8 @@ pub(crate) fn run_as(
         }
         let mut scope = Scope::default();
         scope.update(&mut launcher)?;
-        // The daemon waits for the end of this socket, so it has to outlast all that `run` has
-        // opened.
+        // Give `run` only a copy of the socket. The daemon takes its closing as the end of this
+        // process, so it has to outlast everything that `run` has opened.
         run(socket.try_clone()?, scope, launcher)
     };
     let outcome = start()

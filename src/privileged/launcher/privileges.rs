@@ -1,4 +1,4 @@
-//! The end of privileges: the user and the capabilities of daemon, guard and forwarder.
+//! Dropping privileges: the users and the capabilities of daemon, guard and forwarder.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -16,8 +16,8 @@ use rustix::thread::{
 use super::seccomp;
 use chinthe_config::files::is_mapped;
 
-/// The users of a daemon that root has started, if the configuration names none. The first one that
-/// exists is used.
+/// The users that a daemon started by root tries to become if the configuration names none. The
+/// first one that exists is used.
 const USERS: [&str; 2] = ["chinthe", "nobody"];
 /// The id of the user `nobody` and of its group on most hosts. The kernel uses it, too.
 const NOBODY: u32 = 65_534;
@@ -36,7 +36,8 @@ struct Ids {
 }
 
 impl Ids {
-    /// `group` replaces the user's own group.
+    /// The ids of a system user and of its supplementary groups. `group`, if set, replaces the
+    /// user's primary group.
     fn of(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
         let group = group.unwrap_or(user.gid);
         let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, group)?;
@@ -114,13 +115,15 @@ impl User {
             .map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
     }
 
-    /// The ids of user and group for the secret and the control socket. `None` leaves them to the
-    /// calling user. Other services run as `nobody`, too, so that user gets no file.
+    /// The user and group ids that should own the secret and the control socket. `None` leaves them
+    /// to the calling user. That includes a daemon that runs as `nobody`, because other services
+    /// share that user.
     pub fn owner(&self) -> Option<(u32, u32)> {
         self.ids().filter(|_| self.name() != Some("nobody"))
     }
 
-    /// The file itself or a folder above it, if it belongs to this user and the user is not root.
+    /// Finds a path through which this user could replace `file`: the file itself or a directory
+    /// above it that the user owns. `None` for root.
     pub fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
         let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;
         let is_owned = |path: &&Path| path.metadata().is_ok_and(|file| file.uid() == user);
@@ -156,8 +159,9 @@ impl User {
     }
 }
 
-/// Whether a guard of the same program file would have its capabilities. A copy of a file loses
-/// those of `setcap`.
+/// Whether this process has `CAP_NET_ADMIN` and `CAP_NET_RAW`, so that a guard from the same binary
+/// would have them too. An upgrade can lose them, because a copy of a file lacks the capabilities
+/// from `setcap`.
 pub fn can_change_network() -> bool {
     capabilities(None).is_ok_and(|sets| {
         sets.effective
@@ -165,8 +169,9 @@ pub fn can_change_network() -> bool {
     })
 }
 
-/// The ids of user and group for guard and forwarder. `None` if they keep those of the launcher,
-/// which is not the host's root. The option `user` doesn't count, because it may name root.
+/// The user and group ids for guard and forwarder. `None` if they keep those of the launcher,
+/// because that is not the host's root. The option `user` is ignored here, because it may name
+/// root.
 pub(super) fn helper_ids() -> Option<(u32, u32)> {
     User::find(None).map_or(is_mapped(NOBODY).then_some((NOBODY, NOBODY)), |user| {
         user.ids()
@@ -203,12 +208,12 @@ fn keep_capabilities(
     let now = capabilities(None)?;
     if now.effective.contains(CapabilitySet::SETPCAP) {
         for dropped in CapabilitySet::all().difference(kept).iter() {
-            // Fails for capabilities that this kernel does not know.
+            // This fails only for capabilities that this kernel does not know.
             let _ = remove_capability_from_bounding_set(dropped);
         }
     }
     change_user()?;
-    // Fails on kernels without ambient capabilities.
+    // This fails only on kernels without ambient capabilities, which have none to clear.
     let _ = clear_ambient_capability_set();
     let kept = kept & capabilities(None)?.permitted;
     let sets = CapabilitySets {

@@ -31,18 +31,20 @@ use crate::guard::ring::decoy_address;
 use crate::netlink::Version;
 use chinthe_wire::vrrp;
 
-/// A daemon that ends this soon after its start is not replaced at once.
+/// A daemon that dies within this time after its start is restarted only after `RESTART_PAUSE`.
 const SHORT_LIFE: Duration = Duration::from_secs(10);
-/// The pause before another daemon starts after one with a short life.
+/// The pause before a restart of a daemon that has died within `SHORT_LIFE`.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// So many guards can run at once, and as many forwarders. All but the last one are about to end.
+/// The maximum number of guards at the same time, and likewise of forwarders. All but the newest
+/// one are about to end.
 const MAX_HELPERS: usize = 8;
 
-/// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the
-/// arguments of this process, which is `chinthe run …`. `config` is the configuration file in them.
+/// Runs the launcher until the daemon exits by itself or is stopped, and returns the daemon's exit
+/// status. The daemon gets the arguments of this process, which is `chinthe run …`. `config` is the
+/// configuration file named in them.
 pub fn main(config: PathBuf) -> ExitCode {
-    // All child processes inherit this. Tools for logs send the first signal; a log that exceeds
-    // `ulimit -f` causes the second.
+    // Ignore two signals that would kill the node; all child processes inherit this. Log rotation
+    // tools send `SIGUSR1`, and a log that exceeds `ulimit -f` causes `SIGXFSZ`.
     ignore(&[libc::SIGUSR1, libc::SIGXFSZ]);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -66,16 +68,17 @@ struct LauncherProcess {
     helpers: Helpers,
     /// The user and the group of guard and forwarder.
     helper_ids: Option<(u32, u32)>,
-    /// The channel on which the latest forwarder gets the scope of each reload. A guard is replaced
-    /// instead.
+    /// The channel on which the latest forwarder gets the new scope after each reload. A guard
+    /// needs none, because a reload that changes its scope replaces it.
     forwarder: Option<Channel>,
-    /// The listeners that the rules of the ring need, for each IP version.
+    /// The decoy listeners, one for each IP version. The ring's `tproxy` rules need them to
+    /// recognize packets that belong to no connection.
     decoys: Vec<OwnedFd>,
-    /// The program of the daemon.
+    /// The binary of the running daemon, from which further processes are started.
     program: Program,
     installed: PathBuf,
-    /// A daemon that prepares itself to replace the running one, and its program if that is another
-    /// one.
+    /// A daemon that is starting in order to replace the running one, and its binary if that is
+    /// another one.
     new_daemon: Option<(Daemon, Option<Program>)>,
     /// An operator stops the node.
     is_stopping: bool,
@@ -90,7 +93,8 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// `old_daemon` is its connection to the daemon that it replaces.
+    /// Starts a daemon process. In an upgrade, `old_daemon` is its connection to the daemon that it
+    /// replaces.
     fn start(program: &Program, old_daemon: Option<OwnedFd>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(old_daemon) = old_daemon {
@@ -107,8 +111,8 @@ impl Daemon {
         })
     }
 
-    /// Each request has a packet of its own. Waits forever if the daemon has closed the connection,
-    /// or sent something else.
+    /// Waits for the daemon's next request; each one has a packet of its own. Never returns if the
+    /// daemon has closed the connection or has sent something invalid.
     async fn next_request(&mut self) -> io::Result<(Request, Option<OwnedFd>)> {
         loop {
             match self.channel.get_mut().receive() {
@@ -157,8 +161,9 @@ impl LauncherProcess {
             let was_short = started_at.elapsed() < SHORT_LIFE;
             self.new_daemon = None;
             self.helpers.await_end().await;
-            // The node has run with these files. What is missing on the host, such as an address or
-            // a port, may come back.
+            // If the daemon has exited by itself, exit with its status. The exception is a failed
+            // start after a crash: the node has run with these files, and what is missing on the
+            // host, such as an address or a port, may come back. So keep retrying.
             if let Some(code) = status
                 .exit_status()
                 .filter(|code| *code == 0 || !self.is_recovering)
@@ -185,7 +190,8 @@ impl LauncherProcess {
         loop {
             self.helpers.remove_ended();
             if let Some(status) = daemon.process.collect()? {
-                // It may have applied other files in its last moment.
+                // Read the dead daemon's last requests: it may have applied other files just before
+                // it died, and the next daemon has to start with those.
                 while let Ok(Received::Messages(requests, _)) = daemon.channel.get_mut().receive() {
                     if let [Request::KeepFiles(digest)] = requests[..] {
                         self.keep_files(digest);
@@ -246,7 +252,8 @@ impl LauncherProcess {
     fn read_files(&mut self) -> io::Result<File> {
         let files = to_memory_file(self.files.read(&self.config));
         if let Some(forwarder) = &self.forwarder {
-            // Before the daemon can order anything new. Fails if the forwarder has ended.
+            // Send the forwarder its new scope before the daemon gets the files and can order
+            // anything new. The send fails only if the forwarder has ended.
             let _ = self.send_scope(forwarder);
         }
         files
@@ -262,7 +269,8 @@ impl LauncherProcess {
         let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
         self.helpers.add(Role::NewDaemon, daemon.process);
         self.new_daemon = Some((daemon, program));
-        // The new daemon reads them itself, because it may be a version with other options.
+        // Read the files, so that the launcher allows what they name. The new daemon reads them
+        // itself, because it may be a version with other options.
         self.files.read(&self.config);
         Ok(())
     }
@@ -286,16 +294,19 @@ impl LauncherProcess {
                 self.program = program;
             }
             if self.is_stopping {
-                // The old daemon got the signal too late.
+                // The operator's stop has reached the old daemon after it had handed over, so stop
+                // the new one too.
                 daemon.process.signal(Signal::TERM);
             }
         }
     }
 
-    /// Becomes the program of the daemon. Process id, privileges and child processes stay.
+    /// Executes the daemon's binary in the launcher's process. Process id, privileges and child
+    /// processes stay.
     async fn upgrade(&mut self, daemon: &Daemon) {
         block_signals(true);
-        // The new program would not see the signals that tokio has already caught.
+        // Pass on the signals that tokio has already caught, because they would be lost in the
+        // `exec`.
         while let Ok(signal) = timeout(Duration::from_millis(1), self.signals.next()).await {
             self.pass_on(signal, daemon.process);
         }
@@ -307,7 +318,8 @@ impl LauncherProcess {
             let files = to_memory_file(&self.files)?;
             fcntl_setfd(&files, FdFlags::empty())?;
             command.env(FILES, files.as_raw_fd().to_string());
-            // These copies stay open in the new program.
+            // Duplicate the decoy listeners without `CLOEXEC`, so that they stay open across the
+            // `exec`.
             let decoys = self
                 .decoys
                 .iter()
@@ -335,15 +347,16 @@ impl LauncherProcess {
         block_signals(false);
     }
 
-    /// Continues after [`upgrade`](Self::upgrade). Returns the running daemon; `None` at an
-    /// ordinary start.
+    /// After the `exec` of an [`upgrade`](Self::upgrade), takes over the child processes and the
+    /// stored files. Returns the running daemon; `None` at an ordinary start.
     fn inherit_children(&mut self) -> io::Result<Option<Daemon>> {
         let Ok(children) = env::var(CHILDREN) else {
             return Ok(None);
         };
         let process;
         (process, self.helpers) = serde_json::from_str(&children)?;
-        // Without them the launcher reads the files again when the daemon names its own.
+        // If the stored files can't be inherited, start with none. The launcher then reads them
+        // again when the daemon sends `KeepFiles`.
         let files = inherit(FILES)
             .pop()
             .and_then(|file| from_memory_file(file.into()).ok());
@@ -358,7 +371,8 @@ impl LauncherProcess {
     fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
         let result = match request {
             Request::Start(role) => {
-                // The daemon notices that the socket is closed.
+                // No reply is needed: after a failure the attached socket is closed, which the
+                // daemon notices.
                 if let Err(error) = self.start_helper(role, attached) {
                     log::error(format!("can't start a {}: {error}", role.command()));
                 }
@@ -387,7 +401,7 @@ impl LauncherProcess {
             Ok(file) => (Reply(Ok(())), file),
             Err(error) => (Reply(Err(error.raw_os_error().unwrap_or(libc::EIO))), None),
         };
-        // A daemon that does not read its answers gets none.
+        // If the daemon doesn't read its replies and the socket is full, this reply is dropped.
         let _ = channel.send(&reply, file.as_ref().map(AsFd::as_fd));
     }
 
@@ -401,13 +415,15 @@ impl LauncherProcess {
             return Err(denied());
         }
         rustix::net::bind(&socket, &address)?;
-        // Only now: with this option the daemon could bind the socket to any machine's address. A
-        // node without the privilege has no VIP.
+        // Set `IP_TRANSPARENT` only after the bind, because with it the daemon could bind the
+        // socket to any address. It fails without `CAP_NET_ADMIN`, but such a node has no VIP and
+        // doesn't need it.
         let _ = super::make_transparent(socket.as_fd());
         Ok(())
     }
 
-    /// The daemon gets a raw socket only while the configuration file has `vrrp` for the VIP.
+    /// Opens a raw socket for VRRP. The daemon gets one only if the configuration has `vrrp` for
+    /// the VIP `name`.
     fn open_vrrp(&self, name: &str) -> io::Result<OwnedFd> {
         let vips = self.files.configs().flat_map(|config| &config.vips);
         let vrrp = vips
@@ -445,8 +461,8 @@ impl LauncherProcess {
     }
 }
 
-/// The descriptors whose numbers this process has put into a variable before its upgrade. Each
-/// variable must be read only once.
+/// Takes over the file descriptors whose numbers this process has put into an environment variable
+/// before the `exec` of its upgrade. Each variable must be read only once.
 #[allow(unsafe_code)]
 fn inherit(variable: &str) -> Vec<OwnedFd> {
     let numbers = env::var(variable).unwrap_or_default();
@@ -455,8 +471,8 @@ fn inherit(variable: &str) -> Vec<OwnedFd> {
         .filter_map(|number| number.parse::<RawFd>().ok());
     let open =
         numbers.filter(|number| std::fs::read_link(format!("/proc/self/fd/{number}")).is_ok());
-    // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for
-    // this function alone.
+    // SAFETY: the descriptor is open, as its entry in `/proc/self/fd` has shown. The launcher has
+    // left it open across its `exec` for this function alone.
     open.map(|number| unsafe { OwnedFd::from_raw_fd(number) })
         .collect()
 }
@@ -469,10 +485,12 @@ fn open_decoys() -> Vec<OwnedFd> {
         return inherited;
     }
     let open = |address: SocketAddr| {
-        // The kernel may lack IPv6, and a node without the privilege has no VIP.
+        // Skip the decoy if the kernel lacks IPv6, or if the launcher lacks `CAP_NET_ADMIN`. A node
+        // without that capability has no VIP.
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).ok()?;
         super::make_transparent(socket.as_fd()).ok()?;
-        // Other instances in this network namespace have the same address.
+        // Use `SO_REUSEPORT`, because other instances in this network namespace bind the same
+        // address.
         let result = socket
             .set_reuse_port(true)
             .and_then(|()| socket.bind(&address.into()));
@@ -490,8 +508,8 @@ fn open_decoys() -> Vec<OwnedFd> {
         .collect()
 }
 
-/// A privileged process writes to the daemon's socket. If that were a netlink socket, the kernel
-/// would obey the bytes.
+/// Accepts only a Unix socket from the daemon. A privileged process will write to it, and if it
+/// were a netlink socket, the kernel would execute those bytes with that process's capabilities.
 fn only_unix(socket: Option<OwnedFd>) -> io::Result<OwnedFd> {
     socket
         .filter(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX))

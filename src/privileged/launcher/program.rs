@@ -1,4 +1,4 @@
-//! The file of this program: the running one, and the installed one, which an upgrade starts.
+//! The binary of this program: the running one, and the installed one, which an upgrade starts.
 
 use std::env;
 use std::fs::{self, File};
@@ -9,24 +9,26 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The variable in which a launcher passes its child processes to the program that it becomes.
+/// The environment variable in which the launcher passes its child processes across the `exec` of
+/// its upgrade.
 pub(super) const CHILDREN: &str = "CHINTHE_LAUNCHER_CHILDREN";
-/// The variable with the number of the descriptor in which it passes its copies of the
-/// configuration.
+/// The environment variable with the file descriptor in which the launcher passes its copies of the
+/// configuration across the `exec` of its upgrade.
 pub(super) const FILES: &str = "CHINTHE_LAUNCHER_FILES";
-/// The variable with the numbers of the decoys' descriptors.
+/// The environment variable with the file descriptors of the decoy listeners, for the `exec` of the
+/// launcher's upgrade.
 pub(super) const DECOYS: &str = "CHINTHE_LAUNCHER_DECOYS";
 
-/// The file from which processes are started. It stays the same even if an update replaces the
-/// installed one.
+/// The binary from which the launcher starts processes. It stays the same even if a package update
+/// replaces the installed file.
 pub(super) enum Program {
-    /// The launcher's own program.
+    /// The launcher's own binary.
     Running,
     Opened(File),
 }
 
-/// Where updates install the program: the path by which it was started. That can be a link that
-/// leads elsewhere later.
+/// The path at which updates install the binary: the one by which it was started. Links are not
+/// resolved, because an update can point them elsewhere.
 pub(super) fn installed_path() -> io::Result<PathBuf> {
     let started_as = env::args_os().next().map(PathBuf::from);
     match started_as.filter(|path| path.components().count() > 1 && path.is_file()) {
@@ -51,8 +53,8 @@ impl Program {
     /// A command for a process whose standard input is `socket`.
     pub(super) fn command(&self, role: &str, socket: OwnedFd) -> Command {
         let mut command = Command::new(self.path());
-        // Libraries print some errors to standard output, and would block or panic with a log that
-        // can't be written.
+        // Discard standard output: libraries print some errors there, and would block or panic if
+        // the log can't be written.
         command
             .arg0("chinthe")
             .arg(role)
@@ -65,8 +67,8 @@ impl Program {
     }
 }
 
-/// While the launcher becomes another program it has no handlers, and these signals would kill it.
-/// Blocked ones wait.
+/// Blocks or unblocks the operator's signals. During the `exec` of an upgrade the launcher has no
+/// handlers, and they would kill it. Blocked signals stay pending.
 #[allow(unsafe_code)]
 pub(super) fn block_signals(is_blocked: bool) {
     let change = if is_blocked {

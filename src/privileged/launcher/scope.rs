@@ -1,8 +1,8 @@
 //! What the configuration names, and so what guard and forwarder may put into the kernel.
 //!
-//! The daemon talks to strangers, so it may have been taken over. Guard and forwarder compare its
-//! orders with a *scope*, which they get from the launcher on a socket that the daemon doesn't
-//! have.
+//! The daemon reads data from the network, so an attacker may have taken it over. Guard and
+//! forwarder compare its orders with a *scope*, which they get from the launcher on a socket that
+//! the daemon doesn't have.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,8 +15,9 @@ use super::channel::{Channel, Received};
 use super::files::from_memory_file;
 use chinthe_config::{Config, Endpoint, Forward, Route, SharedPort, SpreadPorts};
 
-/// One thing that a configuration names. During an upgrade the launcher is an older version, so
-/// variants stay.
+/// One thing that a configuration names, and that guard or forwarder may therefore put into the
+/// kernel. Don't remove or rename variants: during an upgrade the launcher that sends them is an
+/// older version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Named {
     /// The interface of a VIP, on any node.
@@ -30,13 +31,15 @@ pub(crate) enum Named {
     SpreadPorts(SpreadPorts),
     /// A `listen` address of a service with `forward = "kernel"`.
     Forwarded(SocketAddr),
-    /// Such an address, and a backend of its service.
+    /// A `listen` address of a forwarded service, and the address of one of its backends.
     Backend(SocketAddr, SocketAddr),
-    /// Such an address, and the port of a backend that DNS names. SRV records can have any port.
+    /// A `listen` address of a forwarded service, and the port of a backend with a DNS name. The
+    /// port is `None` for an SRV record, which can have any port.
     DnsBackend(SocketAddr, Option<u16>),
 }
 
-/// All that the launcher's configurations name. It only grows: open connections outlast a reload.
+/// Everything that the launcher's configurations name, and so what guard and forwarder accept from
+/// the daemon. It only grows, because open connections outlast a reload.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Scope(BTreeSet<Named>);
 

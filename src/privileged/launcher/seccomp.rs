@@ -51,7 +51,7 @@ const REFUSED_CALLS: [i64; 31] = [
 
 /// The system calls that guard and forwarder may make with any arguments.
 const HELPER_CALLS: &[i64] = &[
-    // Descriptors that are open.
+    // Operations on descriptors that are already open.
     SYS_close,
     SYS_fcntl,
     SYS_fstat,
@@ -115,9 +115,10 @@ const HELPER_CALLS: &[i64] = &[
 
 /// Refuses the [`REFUSED_CALLS`] to the calling thread and to those that it starts later.
 pub(super) fn restrict_daemon() -> io::Result<()> {
-    // The log may be root's terminal, and `TIOCSTI` would type commands into it.
+    // Refuse `TIOCSTI`: the log may be root's terminal, and this ioctl would type commands into it.
     let typing = (SYS_ioctl, 1, SeccompCmpOp::Eq, TIOCSTI as u32);
-    // All other namespaces need a capability, which only a new user namespace could give.
+    // Refuse new user namespaces. All other namespaces need a capability, which only a new user
+    // namespace could give.
     let user = CLONE_NEWUSER as u32;
     let namespace = (SYS_clone, 0, SeccompCmpOp::MaskedEq(user.into()), user);
     let refusal = |error: i32| SeccompAction::Errno(error as u32);
@@ -127,7 +128,8 @@ pub(super) fn restrict_daemon() -> io::Result<()> {
         refusal(EPERM),
         SeccompAction::Allow,
     )?;
-    // A filter can't read the flags of `clone3`. With this error a libc falls back to `clone`.
+    // Refuse `clone3`, because a filter can't read its flags. With `ENOSYS` a libc falls back to
+    // `clone`.
     apply(&[SYS_clone3], &[], refusal(ENOSYS), SeccompAction::Allow)
 }
 
@@ -142,7 +144,8 @@ pub(super) fn restrict_helper() -> io::Result<()> {
         #[cfg(target_arch = "x86_64")]
         (SYS_open, 1, writing(), 0),
         (SYS_clone, 0, SeccompCmpOp::MaskedEq(thread.into()), thread),
-        // Programs behind Unix sockets, such as Docker, would start programs for them.
+        // Refuse Unix sockets: a service behind one, such as Docker, could start programs for an
+        // attacker.
         (SYS_socket, 0, SeccompCmpOp::Ne, AF_UNIX as u32),
         (SYS_ioctl, 1, SeccompCmpOp::Eq, FIONBIO as u32),
         (SYS_ioctl, 1, SeccompCmpOp::Eq, SIOCGIFNAME as u32),

@@ -5,7 +5,7 @@ use std::io;
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
-/// The handlers of these signals.
+/// The handlers of the signals with which an operator controls a node.
 pub struct Signals {
     terminate: SignalStream,
     interrupt: SignalStream,

@@ -1,4 +1,4 @@
-//! Attributes: the parts of a message that follow its headers.
+//! Netlink attributes: the parts of a message that follow its headers.
 //!
 //! ```text
 //!   | length 2 | kind 2 | payload, padded to 4 | …   numbers in the payload are big-endian
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::{HEADER, NLM_F_REQUEST};
 
-/// The payload consists of attributes.
+/// The flag of a netlink attribute whose payload consists of further attributes.
 const NLA_F_NESTED: u16 = 0x8000;
-/// The length of family, version and resource, which follow the netlink header in each message of
-/// the firewall.
+/// The length of the `nfgenmsg` header (family, version and resource id), which follows the netlink
+/// header in each netfilter message.
 pub(crate) const NETFILTER_HEADER: usize = 4;
 
-/// The attributes of a message, or of another attribute.
+/// The encoded attributes of a netlink message, or of a nested attribute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attributes(Vec<u8>);
 
@@ -36,9 +36,11 @@ impl Attributes {
     }
 
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Self {
-        // All payloads are short. The kernel refuses an attribute with a wrong length.
+        // No payload is longer than 64 KiB. If one were, the kernel would refuse the attribute for
+        // its wrong length.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
-        // With room for a few more attributes: the renewal of the fence has several for every VIP.
+        // Reserve room for a few more attributes, to avoid reallocations: each renewal of the fence
+        // builds several attributes for every VIP.
         self.0
             .reserve(payload.len() + if self.0.is_empty() { 48 } else { 4 });
         self.0.extend(length.to_ne_bytes());
@@ -99,7 +101,8 @@ pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
     ))
 }
 
-/// One request of the firewall with its two headers. The kernel fills in the port.
+/// Encodes one netfilter request with its netlink and `nfgenmsg` headers. The port id is left at
+/// zero.
 pub(crate) fn message(
     kind: u16,
     flags: u16,

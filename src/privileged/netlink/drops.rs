@@ -10,16 +10,17 @@ use super::rule::NF_DROP;
 use super::uapi::*;
 use super::{attributes, number, open_socket, request_first};
 
-/// The families `inet`, `ip` and `ip6`.
+/// The kernel's numbers for the nftables families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
-/// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for
-/// long.
+/// How many chains, and rules per chain, are read. Kubernetes has tens of thousands, and the guard
+/// must not be busy with them for long.
 const MAX_CHAINS: usize = 2000;
 pub(super) const MAX_RULES: usize = 200;
-/// A problem in the status has room for few names.
+/// The maximum number of chain names to report, because a problem in the status has room for only a
+/// few.
 const MAX_NAMES: usize = 4;
 
-/// A chain that the kernel calls for IP packets, and that decides about them.
+/// A base chain of the type `filter` for IP packets.
 pub(super) struct Chain {
     pub(super) family: u8,
     pub(super) table: String,
@@ -28,8 +29,8 @@ pub(super) struct Chain {
     pub(super) drops_by_default: bool,
 }
 
-/// The first chains of other programs that drop or reject packets, by default or by one of their
-/// own rules.
+/// The names of the first few base chains of other programs that drop or reject packets, by their
+/// policy or by one of their own rules.
 pub(crate) fn dropping() -> io::Result<Vec<String>> {
     let chains = chains()?
         .into_iter()
@@ -78,7 +79,8 @@ impl Chain {
         format!("`{} {}`", self.table, self.name)
     }
 
-    /// The first rules of this chain, or of another one in its table.
+    /// The first `MAX_RULES` rules of the chain `name`, which is this chain or another one in its
+    /// table.
     pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
         let dump = dump_rules(self.family, &self.table, name);
         request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()

@@ -9,7 +9,8 @@ use super::uapi::*;
 use super::{attributes, number};
 use crate::forwarding::firewall::{Condition, DroppingChain, ESTABLISHED, Field, Manager};
 
-/// Kubernetes has tens of thousands of rules. What is beyond these limits may accept anything.
+/// Limits for the search through a firewall's chains, because Kubernetes has tens of thousands of
+/// rules. Rules beyond them are assumed to possibly accept any packet.
 const MAX_VISITED_CHAINS: usize = 60;
 const MAX_ACCEPTING_RULES: usize = 400;
 
@@ -62,8 +63,9 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Collects the accepting rules of a chain that gets the packets which meet `outer`. Returns the
-    /// action of the rule that ends the chain for all packets, if there is one.
+    /// Collects the accepting rules of the chain `name` and of the chains that it jumps to. `outer`
+    /// has the conditions of the jumps that lead here. Returns the action of an unconditional rule
+    /// that ends the chain, if there is one.
     fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
         let unread = [outer, &[Condition::Unknown]].concat();
         if self.visited.len() >= MAX_VISITED_CHAINS || self.accepting.len() >= MAX_ACCEPTING_RULES {
@@ -106,8 +108,9 @@ impl Search<'_> {
     }
 }
 
-/// The conditions and the action of a rule. `nft` and `iptables` load a field, may mask it, and
-/// compare it, before they load the next one. So the registers need no attention.
+/// Parses a rule into its conditions and its action. Registers are not tracked, because `nft` and
+/// `iptables` always load a field, optionally mask it, and compare it before they load the next
+/// one.
 fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
     let lists = attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
     let mut conditions = Vec::new();
@@ -134,7 +137,8 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             "lookup" => {
                 has_set_of_states = field == Some(Field::State);
                 conditions.push(Condition::Unknown);
-                // A map whose values go to the register 0 has verdicts.
+                // A lookup into register 0 is a verdict map. Its elements are not read, so assume
+                // that it may accept.
                 if number(data, NFTA_LOOKUP_DREG) == Some(0) {
                     action = Action::Accept;
                 }
@@ -152,8 +156,8 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             }
         }
     }
-    // Sets are not read. A chain that drops by default has no rule for all new connections, so
-    // `ct state { … } accept` on its own is the usual rule for established ones.
+    // The elements of sets are not read, so guess: a lone `ct state { … } accept` is the usual rule
+    // for established connections. A chain that drops by default would not accept all new ones.
     if has_set_of_states && conditions.len() == 1 {
         conditions = vec![has_state(ESTABLISHED, true)];
     }
@@ -215,13 +219,14 @@ fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> 
     })
 }
 
-/// The conditions of an extension of iptables.
+/// The conditions of an iptables match extension: `comment`, `conntrack` or `tcp`. `None` for one
+/// that can't be evaluated.
 fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
     let info = attributes(data, NFTA_MATCH_INFO).next()?;
     let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
     match text(data, NFTA_TARGET_NAME)?.as_str() {
         "comment" => Some(Vec::new()),
-        // `struct xt_conntrack_mtinfo3`
+        // The offsets are those of `struct xt_conntrack_mtinfo3`.
         "conntrack" => {
             const MATCHES_STATE: u16 = 1;
             const IS_CALLED_STATE: u16 = 1 << 13;
@@ -237,7 +242,8 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
             };
             Some(vec![has_state(states, negated & MATCHES_STATE == 0)])
         }
-        // `struct xt_tcp`, with all source ports, and without options, flags and negations.
+        // A `struct xt_tcp` that tests only the destination port: it allows all source ports, and
+        // has no options, flags or negations.
         "tcp" if (word(0)?, word(2)?, word(8)?, word(10)?) == (0, u16::MAX, 0, 0) => {
             Some(vec![Condition::Range {
                 field: Field::DestinationPort,
@@ -251,7 +257,8 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
     }
 }
 
-/// The connection has one of these states, or has none of them.
+/// The condition that the connection has one of these conntrack `states`, or with `has_one` false,
+/// none of them.
 fn has_state(states: u32, has_one: bool) -> Condition {
     Condition::Range {
         field: Field::State,
@@ -274,7 +281,7 @@ fn read_verdict(data: &[u8]) -> Option<Action> {
     })
 }
 
-/// The bytes of a constant.
+/// The bytes of the constant in the attribute `kind` of an expression.
 fn value(data: &[u8], kind: u16) -> Option<Vec<u8>> {
     let constant = attributes(data, kind).next()?;
     Some(attributes(constant, NFTA_DATA_VALUE).next()?.into())

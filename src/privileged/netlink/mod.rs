@@ -37,12 +37,13 @@ pub(crate) use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST,
 };
 
-/// The size of a socket's buffer for the kernel's replys and events.
+/// The size of a netlink socket's receive buffer for the kernel's replies and events.
 const SOCKET_BUFFER: usize = 1 << 20;
-/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for
+/// The size of a netlink socket's send buffer, which limits the size of a request. Without
+/// privileges the kernel caps it at twice `net.core.wmem_max`. It is large because the rules for
 /// 1000 addresses are one request.
 const REQUEST_BUFFER: usize = 4 << 20;
-/// The kernel never sends a larger packet.
+/// The size of the buffer for one netlink packet. The kernel never sends a larger one.
 const MAX_PACKET: usize = 32 * 1024;
 
 /// The length of the netlink header.
@@ -106,7 +107,8 @@ pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> i
     )?;
     let mut packet = vec![0; MAX_PACKET];
     let mut reply = Reply::default();
-    // The whole answer is there already, or the kernel writes its next part when one is read.
+    // The socket can be read without waiting: the kernel has written the reply during the send, or
+    // writes the next part of a dump during each read.
     loop {
         if reply.content.len() >= limit {
             return Ok(reply);
@@ -133,7 +135,8 @@ pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> i
 pub struct SpareOwner(pub OwnedFd);
 
 impl SpareOwner {
-    /// `None` if the kernel has no firewall.
+    /// Opens the netfilter socket that will own the spare tables. `None` if the kernel has no
+    /// firewall.
     pub fn open() -> Option<Self> {
         open_socket(Some(NETFILTER), 0).ok().map(Self)
     }
@@ -146,9 +149,10 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     {
         return Err(Errno::PROTOTYPE.into());
     }
-    // The other process may lack the privilege for this.
+    // Enlarge the send buffer here, because the daemon that opened the socket may lack the
+    // privilege for that.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
-    // A killed process may have left an answer unread.
+    // Discard queued messages: a killed process may have left a reply unread.
     read_events(&socket, |_| {})?;
     Ok(socket)
 }
@@ -169,7 +173,8 @@ pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io
     }
 }
 
-/// The port of a socket. The kernel names it in its events of changes.
+/// The netlink port id of a socket. The kernel's events carry the port id of the request that
+/// caused them.
 pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
@@ -179,8 +184,8 @@ pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
 pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
-    // Without privileges, and in a user namespace, the kernel reduces the values to those that it
-    // allows.
+    // Forcing the buffer size fails without privileges and in a user namespace. The ordinary calls
+    // work, but the kernel reduces the sizes to its limits.
     if set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER).is_err() {
         set_socket_send_buffer_size(&socket, REQUEST_BUFFER)?;
     }
@@ -192,9 +197,9 @@ pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result
 /// A message from the kernel.
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
-    /// The number of the request's message that it answers.
+    /// The sequence number of the request that this message answers.
     sequence: u32,
-    /// The port of the request that caused it.
+    /// The netlink port id of the socket whose request has caused this message.
     pub(crate) port: u32,
     /// What follows the netlink header.
     pub(crate) body: &'a [u8],

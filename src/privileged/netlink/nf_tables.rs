@@ -37,19 +37,20 @@ const NFNLGRP_NFTABLES: u32 = 1 << 6;
 const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETRULE: u16 = 7;
 const NFT_MSG_GETSETELEM: u16 = 13;
-/// The type of the event that ends each batch. All others are about one table.
+/// The type of the event that ends each nftables transaction. All other events are about one table.
 const NFT_MSG_NEWGEN: u16 = 15;
-/// Only the socket that has added the table can change it. The table ends with that socket.
+/// The table flag `owner`: only the socket that has added the table can change it, and the table is
+/// removed when that socket closes.
 const NFT_TABLE_F_OWNER: u32 = 0x2;
-/// The set is a part of one rule, and never changes.
+/// The flags of an anonymous constant set, which is a part of one rule and never changes.
 const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
-/// The elements of the set have a value.
+/// The flag of a set that is a map: its elements have a value.
 const NFT_SET_MAP: u32 = 0x8;
-/// The elements of the set expire.
+/// The flag of a set whose elements expire.
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
-/// Rules add elements to the set.
+/// The flag of a set to which rules add elements.
 pub(crate) const NFT_SET_EVAL: u32 = 0x20;
-/// The name of a set without one. The kernel fills in a number.
+/// The name template for an anonymous map. The kernel fills in a number.
 pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 
 /// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
@@ -61,20 +62,20 @@ pub(crate) const TYPE_PROTOCOL: u32 = 12;
 pub(crate) const TYPE_PORT: u32 = 13;
 pub(crate) const TYPE_MARK: u32 = 19;
 pub(crate) const TYPE_INTERFACE_NAME: u32 = 41;
-/// The numbers that nft(8) uses for the orders of bytes.
+/// The numbers that nft(8) uses for byte orders.
 const HOST_ORDER: u32 = 1;
 const NETWORK_ORDER: u32 = 2;
 /// The type and the length of a map's values that are verdicts.
 pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
 
-/// The netfilter hooks of IP packets. This one is before the search for a route.
+/// The netfilter hook for incoming IP packets before the route lookup.
 pub(crate) const PREROUTING: u32 = 0;
-/// Packets to this machine.
+/// The netfilter hook for IP packets to this machine.
 pub(crate) const INPUT: u32 = 1;
 pub(crate) const FORWARD: u32 = 2;
-/// Packets from this machine.
+/// The netfilter hook for IP packets from this machine.
 pub(crate) const OUTPUT: u32 = 3;
-/// The last hook.
+/// The netfilter hook for outgoing IP packets after the route lookup.
 pub(crate) const POSTROUTING: u32 = 4;
 /// The hooks of the family `netdev`.
 pub(crate) const INGRESS: u32 = 0;
@@ -82,10 +83,12 @@ pub(crate) const EGRESS: u32 = 1;
 
 const SPARE_COMMENT: &str = "a second copy of chinthe's rules, which outlasts 'nft flush ruleset'";
 
-/// The number of elements per change. The attribute with all of them can have 64 KiB.
+/// The maximum number of set elements in one netlink message, because the attribute that contains
+/// them is limited to 64 KiB.
 const MAX_ELEMENTS: usize = 500;
 
-/// The packets that a table sees, with the kernel's number.
+/// The address family of an nftables table, which decides what packets it sees. The values are the
+/// kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Family {
     /// IPv4 and IPv6, on their way through the machine.
@@ -119,7 +122,7 @@ impl TableName {
         }
     }
 
-    /// `instance` tells apart the daemons in one network namespace.
+    /// The table name of the daemon with this instance number: `chinthe`, `chinthe2`, and so on.
     pub(crate) fn of_instance(instance: u8) -> Self {
         if instance <= 1 {
             Self::new("chinthe")
@@ -160,7 +163,7 @@ impl TableName {
 pub(crate) enum Key {
     /// Four bytes in the host's order.
     Number,
-    /// So many bytes of a packet.
+    /// This many raw bytes of a packet.
     Bytes(u32),
     /// An address of the IP header, by its type and length.
     Address(u32, u32),
@@ -170,7 +173,7 @@ pub(crate) enum Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AnonymousMap(pub(super) u32);
 
-/// One change of `nf_tables`, with the kernel's number.
+/// The type of an `nf_tables` message that changes something. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// Add a table. An existing one stays as it is.
@@ -228,11 +231,13 @@ impl Batch {
         Self::rewrite(family, table, comment).after_removal()
     }
 
-    /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes
-    /// the old rules or the new ones. During a [`replacement`](Self::replacement) it can miss both.
+    /// Begins a batch that removes the table's rules, but keeps its chains and sets for new rules.
+    /// A packet then passes either the old rules or the new ones. During a
+    /// [`replacement`](Self::replacement) it can miss both.
     pub(crate) fn rewrite(family: Family, table: &TableName, comment: &str) -> Self {
         let mut batch = Self::new(family, table);
-        // Also without flags: another program may have set `dormant`.
+        // Always send the table's flags, even if they are 0, to clear a `dormant` flag that another
+        // program may have set.
         let (flags, comment) = if table.is_spare {
             (NFT_TABLE_F_OWNER, SPARE_COMMENT)
         } else {
@@ -265,12 +270,12 @@ impl Batch {
         ));
     }
 
-    /// Adds a chain that only other chains use.
+    /// Adds a regular chain, which is reached only by jumps from other chains.
     pub(crate) fn add_chain(&mut self, name: &str, comment: &str) {
         self.add(Operation::AddChain, &chain(name, comment));
     }
 
-    /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`.
+    /// Adds a base chain, which the kernel calls at `hook`. `kind` is `filter` or `nat`.
     pub(crate) fn add_base_chain(
         &mut self,
         name: &str,
@@ -289,8 +294,8 @@ impl Batch {
         self.add_base_chain(name, "filter", &self.hook(hook, priority), comment);
     }
 
-    /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its
-    /// rules can be outdated for a moment.
+    /// The hook attributes for a base chain. A spare table's chains run after those of the main
+    /// table, because it is updated later, so its rules can be outdated for a moment.
     pub(crate) fn hook(&self, hook: u32, priority: i32) -> Attributes {
         let priority = priority + i32::from(self.table.is_spare);
         Attributes::new()
@@ -328,7 +333,7 @@ impl Batch {
         );
     }
 
-    /// Adds a set whose elements stay. It replaces those of an existing one.
+    /// Adds a set whose elements don't expire. If the set exists, its elements are replaced.
     pub(crate) fn add_fixed_set(
         &mut self,
         name: &str,
@@ -339,7 +344,8 @@ impl Batch {
         self.add_elements(name, elements);
     }
 
-    /// Adds a set or a map whose elements expire. It replaces those of an existing one.
+    /// Adds a set or a map whose elements expire after `lifetime`. If it exists, its elements are
+    /// replaced.
     pub(crate) fn add_expiring_set(
         &mut self,
         name: &str,
@@ -365,8 +371,8 @@ impl Batch {
         );
     }
 
-    /// A number that differs from those of the other sets in the request, which can have a table of
-    /// each family.
+    /// An id for a new set that is unique within the request. It includes the family, because one
+    /// request can have a table of each family.
     fn next_set_number(&self) -> u32 {
         (self.family as u32) << 24 | self.changes.len() as u32
     }
@@ -383,8 +389,8 @@ impl Batch {
             Key::Bytes(length) => (TYPE_INTEGER, length, NETWORK_ORDER),
             Key::Address(kind, length) => (kind, length, NETWORK_ORDER),
         };
-        // Notes for nft(8), each with its kind and its length: the order of the bytes in the key,
-        // and in a value that is a number.
+        // User data for nft(8), each item with its type and length: the byte order of the key, and
+        // that of the value if it is a number.
         let mut note = [&[0, 4][..], &byte_order.to_ne_bytes()].concat();
         if value.0 == TYPE_INTEGER {
             note.extend([&[1, 4][..], &HOST_ORDER.to_ne_bytes()].concat());
@@ -411,9 +417,9 @@ impl Batch {
         AnonymousMap(number)
     }
 
-    /// Adds a map from addresses to the numbers of interfaces, for the next rule. With a constant
-    /// instead, nft(8) would show the interface's name, which it can't read before the interface
-    /// exists.
+    /// Adds a map from addresses to interface indexes, for the next rule. With a constant index in
+    /// the rule instead, nft(8) would list the interface's name, and could not load that listing
+    /// before the interface exists.
     pub(crate) fn add_interface_map(
         &mut self,
         version: Version,
@@ -500,7 +506,7 @@ fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> At
         .number(NFTA_SET_DATA_LEN, length)
 }
 
-/// The set in a change of elements.
+/// The attribute that names the set in a request that changes or dumps its elements.
 fn set_named(name: &str) -> Attributes {
     Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name)
 }
@@ -612,15 +618,16 @@ pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-/// Reads all events. Returns the families in which a socket with none of these ports has changed
-/// one of the tables. The kernel drops events if there are too many.
+/// Reads all queued nftables events. Returns the families in which another program has changed one
+/// of the `tables`. `own_ports` are the netlink port ids of this process. Changes are missed if the
+/// kernel has dropped events.
 pub(crate) fn read_changes(
     events: &OwnedFd,
     tables: &[TableName],
     own_ports: &[u32],
 ) -> BTreeSet<Family> {
     let mut changed = BTreeSet::new();
-    // After an error, the events up to it still count.
+    // Ignore a read error: the changes that were found before it still count.
     let _ = read_events(events, |packet| {
         changed.extend(
             tables
@@ -631,8 +638,8 @@ pub(crate) fn read_changes(
     changed
 }
 
-/// The families in which, according to a packet, a socket with none of these ports has changed the
-/// table.
+/// The families in which a packet of events shows a change of `table` by a socket other than those
+/// in `own_ports`.
 fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
     // The first attribute of each message is the table's name.
     let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);

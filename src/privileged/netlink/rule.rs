@@ -8,7 +8,7 @@ use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
 use super::uapi::*;
 use super::{Attributes, Version, octets};
 
-/// The header that an offset counts from, with the kernel's number.
+/// The packet header from which an offset counts. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Header {
     /// The Ethernet header.
@@ -19,12 +19,11 @@ pub(crate) enum Header {
     Transport = 2,
 }
 
-/// A property of a packet that is not in its headers, or whose position varies, with the kernel's
-/// number.
+/// A property of a packet that the `meta` expression loads. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Meta {
     EtherType = 1,
-    /// 2 for IPv4, 10 for IPv6.
+    /// The packet's protocol family: 2 for IPv4, 10 for IPv6.
     Family = 15,
     /// The number of the protocol above IP.
     IpProtocol = 16,
@@ -32,9 +31,9 @@ pub(crate) enum Meta {
     InputInterface = 6,
     /// The [name](interface_name) of the interface through which the packet leaves.
     OutputInterface = 7,
-    /// A number that rules can change. It does not leave the machine.
+    /// The packet mark, a number that rules can change. It does not leave the machine.
     Mark = 3,
-    /// The kind of the interface at which the packet arrives.
+    /// The hardware type of the input interface, such as Ethernet.
     InputType = 8,
     /// Whether the frame is for this machine, for all, or for another one.
     PacketType = 19,
@@ -43,8 +42,9 @@ pub(crate) enum Meta {
     SocketUser = 10,
 }
 
-/// The name of an interface as rules compare it. With the interface's number instead, nft(8) could
-/// not read a saved listing before the interface exists.
+/// The name of an interface, padded with zeros as rules compare it. Rules use names instead of
+/// indexes, because nft(8) could not load a saved listing with an index before the interface
+/// exists.
 pub(crate) fn interface_name(name: &str) -> [u8; 16] {
     std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))
 }
@@ -54,16 +54,17 @@ pub(crate) fn interface_name(name: &str) -> [u8; 16] {
 /// move.
 const UNKNOWN_CONNECTION: u32 = 1 << 29;
 
-/// A property of a packet's conntrack entry, with the kernel's number.
+/// A property of a packet's conntrack entry that the `ct` expression loads. The values are the
+/// kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ct {
     /// Whether the packet begins, continues or contradicts a connection, as a bit mask.
     State = 0,
     /// One byte: 0 for a packet from the client, 1 for one to the client.
     Direction = 1,
-    /// What has happened to the connection, as a bit mask.
+    /// The entry's status bits, such as assured or DNAT.
     Status = 2,
-    /// A number that rules can change.
+    /// The conntrack mark, a number that rules can change.
     Mark = 3,
     /// The kinds of conntrack events that the kernel sends, as a bit mask.
     Events = 18,
@@ -85,8 +86,8 @@ impl Ct {
     }
 }
 
-/// After SNAT, connections have this or a higher source port. Without a range, the kernel would
-/// give a client with a lower port one of a few hundred.
+/// The lowest source port that SNAT assigns. Without an explicit range, the kernel would map a
+/// client's port below 1024 to one of only a few hundred ports.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
 /// The first register. Each holds four bytes; longer values use the following ones as well.
@@ -104,7 +105,7 @@ const NFTA_FIB_F_IIF: u32 = 1 << 3;
 const NFT_FIB_RESULT_OIF: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-/// The type of this machine's own addresses.
+/// The route type of this machine's own addresses.
 const RTN_LOCAL: u32 = 2;
 const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFT_SOCKET_MARK: u32 = 1;
@@ -130,7 +131,8 @@ const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
-/// A rule. Each method adds expressions at its end.
+/// A builder for an nftables rule. Each method appends expressions. A method that "continues if" is
+/// a condition: the rule ends there for other packets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(super) expressions: Attributes,
@@ -142,12 +144,12 @@ impl Rule {
         Self::default()
     }
 
-    /// Compares a property of the packet.
+    /// Continues if a property of the packet equals `value`.
     pub(crate) fn meta_is(self, key: Meta, value: &[u8]) -> Self {
         self.load_meta(key, 0).compare(value)
     }
 
-    /// Compares the number of the protocol above IP.
+    /// Continues if the protocol above IP has this number.
     pub(crate) fn protocol_is(self, protocol: u8) -> Self {
         self.meta_is(Meta::IpProtocol, &[protocol])
     }
@@ -165,7 +167,7 @@ impl Rule {
         self.expression("meta", &Attributes::of(&load))
     }
 
-    /// Sets [`UNKNOWN_CONNECTION`].
+    /// Sets the bit [`UNKNOWN_CONNECTION`] in the packet's mark.
     pub(crate) fn mark_as_unknown(self) -> Self {
         let store = Attributes::of(&[
             (NFTA_META_KEY, Meta::Mark as u32),
@@ -176,13 +178,13 @@ impl Rule {
             .expression("meta", &store)
     }
 
-    /// Continues if [`UNKNOWN_CONNECTION`] is set.
+    /// Continues if the packet's mark has the bit [`UNKNOWN_CONNECTION`].
     pub(crate) fn only_if_unknown(self) -> Self {
         self.load_meta(Meta::Mark, 0)
             .has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
     }
 
-    /// Compares bytes of the packet.
+    /// Continues if the packet has the bytes `value` at `offset` in `header`.
     pub(crate) fn bytes_are(self, header: Header, offset: u32, value: &[u8]) -> Self {
         self.load(header, offset, value.len() as u32, 0)
             .compare(value)
@@ -194,7 +196,7 @@ impl Rule {
             .differs_from(value)
     }
 
-    /// Continues if the loaded value is another one.
+    /// Continues if the loaded value differs from `value`.
     pub(crate) fn differs_from(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_NEQ, value)
     }
@@ -256,7 +258,7 @@ impl Rule {
     /// Gives the packet to its connection, or else to the listener at `address`, if that socket has
     /// `IP_TRANSPARENT`. The packet stays as it is.
     pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
-        // The register behind the longest address.
+        // Put the port into register 4, because an IPv6 address takes the registers 0 to 3.
         let port = 4;
         let family = Version::of(address.ip()).family.into();
         let listener = Attributes::new()
@@ -281,7 +283,8 @@ impl Rule {
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses
     /// to load the mark of those.
     pub(crate) fn only_to_full_socket(self) -> Self {
-        // Each mark passes. Without a comparison, nft(8) would not show the expression.
+        // The comparison is always true; only the load can fail. It is there because nft(8) would
+        // not list the expression without one.
         self.load_socket(NFT_SOCKET_MARK).at_least(&[0; 4])
     }
 
@@ -301,8 +304,8 @@ impl Rule {
         self.only_tcp().load_tcp_flags().has_any(&SYN)
     }
 
-    /// Continues if the packet is TCP with the flag ACK or RST, as all but the first one of a
-    /// connection.
+    /// Continues if the packet is TCP with the flag ACK or RST, which all packets of a connection
+    /// have except the first SYN.
     pub(crate) fn only_after_syn(self) -> Self {
         self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
     }
@@ -363,7 +366,7 @@ impl Rule {
         self.expression("hash", &registers.append(&Attributes::of(&hash)))
     }
 
-    /// Sends the frame out of the interface with the loaded number.
+    /// Sends the frame out of the interface whose index is loaded.
     pub(crate) fn send_out(self) -> Self {
         self.expression(
             "fwd",
@@ -371,9 +374,8 @@ impl Rule {
         )
     }
 
-    /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address,
-    /// which has to be on a network of this one. `interface` is the register with the number of the
-    /// interface to that network.
+    /// Sends a copy of the packet, with unchanged addresses, to the neighbour whose address is
+    /// loaded. `interface` is the register with the index of the interface to that neighbour.
     pub(crate) fn dup_to_neighbour(self, interface: u32) -> Self {
         let next_hop = [
             (NFTA_DUP_SREG_ADDR, NFT_REG32_00),
@@ -404,12 +406,12 @@ impl Rule {
         self.expression("ct", &load)
     }
 
-    /// Compares a property of the conntrack entry.
+    /// Continues if a property of the conntrack entry equals `value`.
     pub(crate) fn ct_is(self, what: Ct, value: &[u8]) -> Self {
         self.load_ct(what, 0).compare(value)
     }
 
-    /// Continues if the loaded value is at least this one. Both have the network's order of bytes.
+    /// Continues if the loaded value is at least `value`. Both are compared in network byte order.
     pub(crate) fn at_least(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_GTE, value)
     }
@@ -473,8 +475,8 @@ impl Rule {
 
     /// Lets the kernel send only these kinds of conntrack events for the connection.
     pub(crate) fn limit_events(self, events: u32) -> Self {
-        // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So
-        // this is a counter with one value.
+        // Load `events` as a counter with only one value instead of as a constant. nft(8) lists a
+        // constant by the names of its bits, and can't parse the name `mark`.
         self.load_counter(events, 1).set_ct(Ct::Events)
     }
 
@@ -485,12 +487,13 @@ impl Rule {
         )
     }
 
-    /// Keeps conntrack, and so NAT, away from the packet. This does not turn conntrack on.
+    /// Exempts the packet from conntrack, and so from NAT. Unlike a `ct` expression, this does not
+    /// switch conntrack on for the host.
     pub(crate) fn untracked(self) -> Self {
         self.expression("notrack", &Attributes::new())
     }
 
-    /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
+    /// Loads a round-robin counter: 0, 1, … `count` - 1, and then 0 again.
     pub(crate) fn load_next(self, count: u32) -> Self {
         self.load_counter(0, count)
     }
@@ -536,10 +539,11 @@ impl Rule {
         self.expression("fib", &Attributes::of(&load))
     }
 
-    /// SNAT to the loaded address. The port stays if it is
-    /// free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
+    /// Applies SNAT to the loaded address. The source port is kept if it is free and at least
+    /// [`FIRST_SOURCE_PORT`], unless `is_random`.
     pub(crate) fn snat(self, version: Version, is_random: bool) -> Self {
-        // The registers behind the longest address.
+        // Put the port range into the registers 4 and 5, because an IPv6 address takes the
+        // registers 0 to 3.
         let first = 4;
         let last = 5;
         let flags = if is_random {
@@ -558,7 +562,7 @@ impl Rule {
             )
     }
 
-    /// DNAT to the loaded address and the port behind it.
+    /// Applies DNAT to the loaded address, and to the port in the register after it.
     pub(crate) fn dnat(self, version: Version) -> Self {
         let port = NFT_REG32_00 + version.next_register();
         self.expression(
@@ -574,8 +578,8 @@ impl Rule {
             .expression("nat", &nat(NFT_NAT_DNAT, version))
     }
 
-    /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so
-    /// this replaces all bits of a copy of the packet's mark.
+    /// Loads a constant `number` as the key for a set of the type `mark`. nft(8) has no syntax for
+    /// a constant key, so this loads the packet's mark and overwrites all its bits in the register.
     pub(crate) fn load_key(self, number: u32) -> Self {
         self.load_meta(Meta::Mark, 0)
             .change_bits(&[0; 4], &number.to_ne_bytes())
@@ -646,7 +650,7 @@ impl Rule {
         )
     }
 
-    /// Sets the remaining lifetime of the loaded value in a set.
+    /// Adds the loaded value to a set, or resets its remaining lifetime to `lifetime`.
     pub(crate) fn renew_in(self, set: &str, lifetime: Duration) -> Self {
         let update = Attributes::new()
             .name(NFTA_DYNSET_SET_NAME, set)
@@ -678,8 +682,8 @@ impl Rule {
         self.immediate(NFT_REG_VERDICT, &jump_to(chain))
     }
 
-    /// Sets the reason for a rule that would surprise an operator. nft(8) shows it, and reads up to
-    /// 127 bytes.
+    /// Adds a comment to a rule that would surprise an operator. nft(8) lists it, and can read back
+    /// at most 127 bytes.
     pub(crate) fn because(self, comment: &'static str) -> Self {
         Self {
             comment: Some(comment),
@@ -741,7 +745,7 @@ pub(super) fn value(bytes: &[u8]) -> Attributes {
     Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }
 
-/// The verdict that continues in a chain, and after it with the next rule.
+/// The `jump` verdict: evaluation continues in `chain`, and then returns to the next rule.
 pub(super) fn jump_to(chain: &str) -> Attributes {
     verdict(
         NFT_JUMP.cast_unsigned(),

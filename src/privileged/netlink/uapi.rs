@@ -131,12 +131,13 @@ pub(crate) const NFTA_SET_ELEM_LIST_SET_ID: u16 = 4;
 pub(crate) const NFTA_SOCKET_KEY: u16 = 1;
 pub(crate) const NFTA_SOCKET_DREG: u16 = 2;
 
-/// All other messages about a part of a table name it in this attribute, too.
+/// The table's name. Messages about a table's chains, rules and sets use the same attribute number
+/// for it.
 pub(crate) const NFTA_TABLE_NAME: u16 = 1;
 pub(crate) const NFTA_TABLE_FLAGS: u16 = 2;
 pub(crate) const NFTA_TABLE_USERDATA: u16 = 6;
 
-/// From `nf_tables_compat.h`.
+/// The name of an iptables target or match, from `nf_tables_compat.h`.
 pub(crate) const NFTA_TARGET_NAME: u16 = 1;
 
 pub(crate) const NFTA_TPROXY_FAMILY: u16 = 1;

@@ -15,19 +15,19 @@ pub(crate) struct Version {
     /// The value of [`Meta::Family`].
     pub(crate) family: u8,
     pub(crate) ether_type: [u8; 2],
-    /// The type and the length of an address.
+    /// The nftables type of an address, and its length in bytes.
     pub(crate) address: (u32, u32),
     pub(crate) source_offset: u32,
     pub(crate) destination_offset: u32,
     pub(crate) protocol_offset: u32,
     ttl_offset: u32,
-    /// The address that the client connected to.
+    /// The conntrack key for the address that the client connected to, before DNAT.
     pub(crate) original_destination: Ct,
     /// The protocol number of ICMP.
     pub(crate) icmp: u8,
     /// The first bytes of the ICMP message "packet too big".
     pub(crate) too_big: &'static [u8],
-    /// The type of the ICMP message with which a router names a better way.
+    /// The type of the ICMP message "redirect".
     pub(crate) redirect: u8,
     /// The type of the ICMP message "echo reply".
     pub(crate) echo_reply: u8,
@@ -74,7 +74,7 @@ impl Version {
         address.is_ipv4() == self.is_ipv4()
     }
 
-    /// The name of a set or a chain in a table for both versions.
+    /// `name` with the suffix 4 or 6, for a set or a chain in a table that has both IP versions.
     pub(crate) fn named(self, name: &str) -> String {
         format!("{name}{}", if self.is_ipv4() { 4 } else { 6 })
     }
@@ -89,29 +89,29 @@ impl Version {
             .map(|address| element(&octets(address)))
     }
 
-    /// The type and the length of an address with a port. nft(8) numbers a concatenation of types
-    /// with six bits for each part.
+    /// The nftables type and the length of an address with a port. nft(8) encodes a concatenation
+    /// of types with six bits for each part.
     pub(crate) fn with_port(self) -> (u32, u32) {
         (self.address.0 << 6 | TYPE_PORT, self.address.1 + 4)
     }
 
-    /// The type and the length of two addresses with their ports.
+    /// The nftables type and the length of a connection's key: two addresses with their ports.
     pub(crate) fn connection(self) -> (u32, u32) {
         let (kind, length) = self.with_port();
         (kind << 12 | kind, 2 * length)
     }
 
-    /// The register behind a loaded address.
+    /// The number of the first free register after an address was loaded into register 0.
     pub(crate) fn next_register(self) -> u32 {
         self.address.1 / 4
     }
 
-    /// A packet of this version, in a table of the family `inet`.
+    /// A rule that matches packets of this IP version, in a table of the family `inet`.
     pub(crate) fn packet(self) -> Rule {
         Rule::new().meta_is(Meta::Family, &[self.family])
     }
 
-    /// A packet of this version, in a table of the family `netdev`.
+    /// A rule that matches packets of this IP version, in a table of the family `netdev`.
     pub(crate) fn netdev_packet(self) -> Rule {
         Rule::new().meta_is(Meta::EtherType, &self.ether_type)
     }

@@ -32,24 +32,25 @@ use crate::guard::source_routing::{Entry, Path};
 use chinthe_config::Route;
 use chinthe_core::Mac;
 
-/// The number of changes per request. The kernel reports each change to all programs that watch the
-/// network, and drops reports if too many wait.
+/// The maximum number of address changes in one netlink request. The kernel notifies all programs
+/// that watch the network of each change, and drops notifications if too many are queued.
 const MAX_CHANGES: usize = 100;
-/// The priority of routing rules: the last one before the rule for the main table.
+/// The priority of the source routing rules: the last one before the rule for the main table.
 const RULE_PRIORITY: u32 = 32_765;
 
-/// Changes that the kernel makes in this order. One that it refuses does not stop the others.
+/// A list of changes of addresses and routes, which the kernel applies in order. A refused change
+/// does not stop the others.
 #[derive(Default)]
 pub(crate) struct Batch {
     changes: Vec<Change>,
-    /// The lifetime of the addresses that it adds.
+    /// The lifetime of the addresses that the batch adds, in seconds.
     lease_seconds: u32,
 }
 
 struct Change {
-    /// The address that the change is for.
+    /// The address under which a refusal of this change is reported.
     address: IpAddr,
-    /// Set for one of the `routes` of a VIP.
+    /// The route from `vip.routes` that this change is about, if any. The error message names it.
     route: Option<Route>,
     message: RouteNetlinkMessage,
     flags: u16,
@@ -113,12 +114,12 @@ impl Batch {
             .attributes
             .push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
         if address.is_ipv6() {
-            // No duplicate address detection by the kernel: it would delay the takeover, and the
-            // node has already made sure that the address is free.
+            // Switch off the kernel's duplicate address detection. It would delay the takeover, and
+            // the node has already made sure that the address is free.
             message.header.flags |= AddressHeaderFlags::Nodad;
             let mut flags = AddressFlags::Nodad;
-            // On Linux 6.1 a prefix route through the loopback interface outlasts its address, and
-            // hides the next holder.
+            // Add no prefix route on `lo`. On Linux 6.1 such a route outlasts its address, so this
+            // node could not reach the VIP's next holder.
             flags.set(
                 AddressFlags::Noprefixroute,
                 message.header.index == LOOPBACK,
@@ -140,7 +141,8 @@ impl Batch {
             message
                 .attributes
                 .push(RouteAttribute::PrefSource(address.into()));
-            // Each VIP of the subnet has a route of its own.
+            // Append instead of replacing: each VIP of the subnet needs its own route, because the
+            // kernel removes a route together with its source address.
             NLM_F_CREATE | NLM_F_APPEND
         } else {
             message.attributes.push(self.route_lifetime());
@@ -149,8 +151,8 @@ impl Batch {
         self.push(address, NewRoute(message), flags, &[EEXIST]);
     }
 
-    /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route
-    /// with the address `vip`.
+    /// Adds or renews a neighbour entry that maps the address `hop` to `mac`, and for IPv4 a route
+    /// to `hop`. The route has `vip` as its source, so the kernel removes it with that address.
     pub(crate) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
         let mut message = neighbour_message(interface, hop, mac);
         message.header.state = NeighbourState::Reachable;
@@ -167,8 +169,8 @@ impl Batch {
         }
     }
 
-    /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any
-    /// other.
+    /// Removes the route that [`add_next_hop`](Self::add_next_hop) has added. The neighbour entry
+    /// expires by itself.
     pub(crate) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
         if let Some(route) = next_hop_route(interface, vip, hop) {
             self.push(hop, DelRoute(route), 0, &[ESRCH, ENODEV]);
@@ -181,8 +183,8 @@ impl Batch {
         self.push(address, message, 0, &[ESRCH, ENODEV]);
     }
 
-    /// Adds one of the `routes` of a VIP, or renews it. It replaces no route of the host. With IPv4
-    /// it comes before an equal one.
+    /// Adds or renews a route from `vip.routes`. It never replaces a route of the host. An IPv4
+    /// route takes precedence over an existing one with the same destination and metric.
     pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
         let message = NewRoute(message);
         let harmless = &[EEXIST];
@@ -207,7 +209,7 @@ impl Batch {
         });
     }
 
-    /// Adds a rule, or adds or replaces a route.
+    /// Adds a source routing rule, or adds or replaces a route in a source routing table.
     pub(crate) fn add_source_routing(&mut self, entry: Entry) {
         match entry {
             Entry::Route {
@@ -248,7 +250,8 @@ impl Batch {
         }
     }
 
-    /// Adds a routing rule, unless it exists. A refusal counts for `address`.
+    /// Adds a routing rule, unless it exists. If the kernel refuses it, the error is reported under
+    /// `address`.
     pub(super) fn add_rule(&mut self, address: IpAddr, rule: RuleMessage) {
         self.push(address, NewRule(rule), NLM_F_CREATE | NLM_F_EXCL, &[EEXIST]);
     }
@@ -264,9 +267,9 @@ impl Batch {
 
     /// Removes an address that another program has added. `all` are the addresses of this machine.
     pub(crate) fn remove_foreign(&mut self, foreign: &InterfaceAddress, all: &[InterfaceAddress]) {
-        // With the first address of a subnet, the kernel also removes the others. So they are added
-        // as single addresses before, which keeps connections and routes, and as they were
-        // afterwards.
+        // Removing the primary IPv4 address of a subnet also removes its secondary addresses. To
+        // keep their connections and routes, add each one as a /32 first, remove the foreign
+        // address, and then restore them with their original prefix.
         let is_dependent = |address: &&InterfaceAddress| {
             foreign.ip.is_ipv4()
                 && address.interface == foreign.interface
@@ -340,8 +343,8 @@ impl Batch {
     }
 }
 
-/// The changes as one request. The sequence number of a change is its index. The kernel
-/// acknowledges only the last one.
+/// Encodes the changes as one netlink request. Each message has its index as its sequence number,
+/// and only the last one asks for an acknowledgement.
 fn encode(changes: &[Change]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (sequence, change) in changes.iter().enumerate() {
@@ -457,7 +460,8 @@ pub(super) fn rule_message(source: IpAddr, table: u32, priority: u32) -> RuleMes
     message
 }
 
-/// `None` for IPv6, whose next hops are link-local addresses.
+/// The host route to the next hop `hop`, with `vip` as its source. `None` for IPv6, whose next hops
+/// are link-local addresses and need no route.
 fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessage> {
     hop.is_ipv4().then(|| {
         let mut message = route_message(interface, hop, 32);

@@ -24,24 +24,26 @@ use chinthe_config::Route;
 use chinthe_core::VipId;
 use chinthe_core::guard::GuardedVip;
 
-/// The key of a refused route in [`Refusals`](super::Refusals). No VIP has this address, so a route
-/// never costs a node its VIP.
+/// The key under which [`Refusals`](super::Refusals) reports a refused route. No VIP has this
+/// address, so a refused route never makes a node give up a VIP.
 pub(crate) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// The protocol number of these routes. It differs from that of the routes to the VIPs' subnets.
+/// The protocol number that marks the routes of `vip.routes`. It differs from that of the routes to
+/// the VIPs' subnets.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
-/// As the interface of a route that is removed, this matches each one.
+/// The interface index in a request that removes a route, whichever interface the route has.
 const ANY_INTERFACE: u32 = 0;
-/// The routing table for draining VIPs. Those of the
-/// [`source_routing`](crate::guard::source_routing) follow it.
+/// The routing table for the routes of draining VIPs. The tables of the
+/// [`source_routing`](crate::guard::source_routing) have the following numbers.
 const DRAINING_TABLE: u32 = 7_780_000;
-/// The priorities of a route's two rules. They come before those of the source routing.
+/// The priorities of the two routing rules for each route of a draining VIP. They come before the
+/// rules of the source routing.
 const RULE_PRIORITIES: [u32; 2] = [32_763, 32_764];
 
-/// The routes of all VIPs.
+/// The routes that `vip.routes` configures, for all VIPs.
 pub(crate) struct Routes {
     pub(crate) configured: Vec<(VipId, Route)>,
-    /// Those of an earlier configuration.
+    /// The routes of an earlier configuration, which have to be removed.
     pub(crate) former: Vec<Route>,
 }
 
@@ -71,7 +73,8 @@ impl Routes {
         }
     }
 
-    /// Removes the routes that a VIP has while it drains, or those of its holder.
+    /// Removes a VIP's routes: with `is_draining` those in the table for draining VIPs, otherwise
+    /// those in the main table.
     pub(crate) fn remove(&self, vip: VipId, is_draining: bool, batch: &mut Batch) {
         self.of(vip)
             .for_each(|route| remove(route, is_draining, batch));
@@ -131,7 +134,8 @@ fn message(route: &Route, interface: u32, table: u32) -> RouteMessage {
     message.header.protocol = PROTOCOL;
     if let Some(via) = route.via {
         message.header.scope = RouteScope::Universe;
-        // The kernel finds the interface of a gateway, unless the gateway's address is link-local.
+        // Leave the interface to the kernel, which finds it from the gateway. Only a link-local
+        // gateway needs an explicit interface.
         if !matches!(via, IpAddr::V6(via) if via.is_unicast_link_local()) {
             message
                 .attributes

@@ -15,10 +15,11 @@ use crate::netlink::{self, Version};
 
 /// The table of ordinary routes.
 pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
-/// How many entries are read of each table. A router can have a million routes.
+/// The maximum number of entries that are read from each of the kernel's tables. A router can have
+/// a million routes.
 const MAX_ENTRIES: usize = 4096;
 
-/// The first entries of each table.
+/// The kernel's addresses, neighbours, routes and rules: about the first `MAX_ENTRIES` of each.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) addresses: Vec<InterfaceAddress>,
@@ -28,7 +29,7 @@ pub(crate) struct Tables {
     pub(crate) rules: Vec<(IpAddr, u32)>,
 }
 
-/// A route of any kind.
+/// A route in any of the kernel's routing tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) table: u32,
@@ -57,7 +58,8 @@ impl Tables {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut request = RouteMessage::default();
             request.header.address_family = family;
-            // A kernel without IPv6 answers with the routes of all other families.
+            // Filter the reply by family, because a kernel without IPv6 answers with the routes of
+            // all other families.
             let found = dump::<RouteMessage>(RouteNetlinkMessage::GetRoute(request))?;
             routes.extend(
                 found
@@ -68,7 +70,8 @@ impl Tables {
         }
         let mut request = RuleMessage::default();
         request.header.family = AddressFamily::Inet;
-        // A kernel without `CONFIG_IP_MULTIPLE_TABLES` has no rules.
+        // This dump fails on a kernel without `CONFIG_IP_MULTIPLE_TABLES`, which has no routing
+        // rules.
         let rules = dump(RouteNetlinkMessage::GetRule(request)).unwrap_or_default();
         Ok(Self {
             addresses: addresses

@@ -1,5 +1,5 @@
-//! The changes for the tunnel between the nodes, which has the VIPs with `announce = "route"`. It
-//! is a VXLAN (RFC 7348).
+//! The netlink requests for the VXLAN tunnel (RFC 7348) between the nodes. Its interface carries
+//! the VIPs with `announce = "route"`.
 //!
 //! A routing daemon announces the addresses of this interface. So a VIP that only has to receive
 //! packets gets no address, but a local route. FRR also gets confused by one address on two
@@ -23,29 +23,33 @@ use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_wire::{member_id, tunnel};
 
-/// An address that the tunnel has while this node has a VIP there. Without one, the kernel's
-/// reverse path filter drops all packets. IPv4 routes have it as their source, so they end with its
-/// lease. Its prefix keeps it out of a filter for host routes.
+/// A placeholder address that the tunnel has while this node holds or drains a routed VIP. On an
+/// interface without an address, the kernel's reverse path filter drops all packets. The tunnel's
+/// IPv4 routes have it as their source, so they end with its lease. It is a /31, so that a routing
+/// daemon's filter for host routes doesn't announce it.
 pub(crate) const ANCHOR: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 77, 82));
 const ANCHOR_PREFIX: u8 = 31;
 
 const NETWORK_ID: u32 = 77;
 const MTU: u32 = 1500;
-/// The packets of clients come through the tunnel, although the way back is another one.
+/// The value of `rp_filter` for the tunnel: loose mode, because clients' packets arrive through the
+/// tunnel while the route back to them uses another interface.
 const LOOSE_REVERSE_PATH: i32 = 2;
 const LOCAL_TABLE: u8 = 255;
-/// This metric tells the local route of a VIP from the one that its address brings.
+/// The metric of the local route that the guard adds for a VIP. It distinguishes that route from
+/// the one that the kernel adds with the VIP's address.
 const LOCAL_METRIC: u32 = 9;
 
-/// The MAC address of a node's tunnel. It is locally administered, and follows from the node's
-/// address.
+/// The MAC address of a node's tunnel interface. It is locally administered and derived from the
+/// node's IP address, so every node can compute it.
 pub(crate) fn tunnel_mac(node: IpAddr) -> Mac {
     let mut mac = [0x02; 6];
     mac[1..].copy_from_slice(&member_id(&node.to_string()).0.to_be_bytes()[..5]);
     Mac(mac)
 }
 
-/// Adds the tunnel of the node with this address. It is down.
+/// Creates the tunnel interface for the node with this address. The interface is down until
+/// [`start`].
 pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
     let local = match node {
         IpAddr::V4(node) => InfoVxlan::Local(node),
@@ -73,7 +77,7 @@ pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
     );
 }
 
-/// Sets the tunnel up.
+/// Brings the tunnel interface up, with a loose reverse path filter.
 pub(crate) fn start(batch: &mut Batch) {
     let mut settings = InetDevConf::default();
     settings.rp_filter = LOOSE_REVERSE_PATH;
@@ -103,7 +107,8 @@ fn link_message(attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMess
     message
 }
 
-/// Lets the tunnel send the frames for a node, and all broadcasts, to that node.
+/// Adds the forwarding entries that send the frames for a peer's MAC address, and all broadcasts,
+/// to that peer.
 pub(crate) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
     for (mac, flag) in [
         (tunnel_mac(peer), NLM_F_REPLACE),
@@ -136,7 +141,8 @@ pub(crate) fn lease_anchor(batch: &mut Batch, interface: u32) {
     batch.lease_with(message, ANCHOR);
 }
 
-/// Lets the kernel accept the packets of a VIP without its address, or renews that.
+/// Adds or renews a local route for a VIP, so that the kernel accepts its packets although no
+/// interface has the address.
 pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
     let mut message = local_route(interface, vip);
     message.attributes.push(if vip.is_ipv4() {
@@ -152,7 +158,7 @@ pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
     );
 }
 
-/// Undoes [`accept`].
+/// Removes the local route that [`accept`] has added.
 pub(crate) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
     batch.push(
         vip,

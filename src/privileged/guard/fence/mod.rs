@@ -33,10 +33,12 @@ pub(super) use self::table::{FencedVip, Table};
 
 /// The pause before another attempt to install the fence.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// If other programs remove the fence this often within this time, the guard pauses as well.
+/// If other programs remove the fence `MAX_REMOVALS` times within `REMOVAL_PERIOD`, the guard waits
+/// for `RETRY_INTERVAL` before it installs the fence again.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
-/// How long the fence waits for further interfaces before it is installed on a new one.
+/// After a new interface has appeared, the guard waits this long before it extends the fence, so
+/// that one installation covers several new interfaces.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
 /// The fence of this node. VIPs are given by their index in the guard's list.
@@ -51,13 +53,13 @@ pub(super) struct Fence {
     interfaces: BTreeMap<u32, String>,
     /// When other programs removed the fence.
     removals: Vec<Time>,
-    /// The request that finds out for which of these VIPs the fence is open.
+    /// The running query for the VIPs whose fence is open, with the VIPs that it checks.
     check: Option<(Vec<usize>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
     /// When the guard last renewed the fence around the held VIPs.
     renewed_at: Time,
-    /// A check has shown that the table does not exist.
+    /// The last query has found that the fence's table does not exist.
     is_gone: bool,
 }
 
@@ -96,7 +98,8 @@ impl Fence {
         self.install_at
     }
 
-    /// Covers an interface that was added or renamed, together with others that follow soon.
+    /// Schedules a new installation of the fence if an interface was added or renamed. It waits
+    /// `SETTLE_TIME` for further ones.
     pub(super) fn record_change(&mut self, change: &Change, now: Time) {
         match change {
             Change::Link(link) => {
@@ -106,7 +109,8 @@ impl Fence {
                     self.install_at.get_or_insert(now + SETTLE_TIME);
                 }
             }
-            // The kernel has removed the fence from the interface.
+            // The kernel removes the fence's hooks together with the interface, so only the record
+            // has to go.
             Change::LinkRemoved { interface } => drop(self.interfaces.remove(interface)),
             Change::Address { .. } | Change::Unknown => {}
         }
@@ -156,8 +160,8 @@ impl Fence {
             .send(self.table.release(&numbers(vips)).encode());
     }
 
-    /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for
-    /// the kernel.
+    /// Renews the `held` set for these VIPs if that is due, and starts a query for those whose
+    /// fence is open. Does not wait for the kernel.
     pub(super) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
@@ -199,25 +203,28 @@ impl Fence {
         self.missing.is_some() && self.install_at.is_none()
     }
 
-    /// Removes the fence for good. Without a connection to the kernel, that stays the reason.
+    /// Removes the fence permanently, and reports `reason` for its absence. If there is no
+    /// connection to nftables, that remains the reported reason.
     pub(super) async fn give_up(&mut self, reason: String) {
         if self.requests.error().is_some() {
             return;
         }
-        // If this fails, the fence opens on its own some seconds later.
+        // If the removal fails, the fence stops blocking some seconds later, when its `held` set
+        // expires.
         let _ = self.change(Table::remove).await;
         self.missing = Some(reason);
         self.install_at = None;
     }
 
-    /// The port that the kernel names in its events of the fence's own changes.
+    /// The netlink port id of the fence's socket. nftables events carry it, so the guard can ignore
+    /// its own changes.
     pub(super) fn port(&self) -> u32 {
         self.requests.port()
     }
 
-    /// Whether another program has removed or changed the fence, and the guard should install it
-    /// again. If that happens too often, the guard waits with that. `is_reported`: the kernel has
-    /// reported such a change.
+    /// Whether another program has removed or changed the fence, so that the guard should install
+    /// it again now. If that happens too often, this returns false and schedules a later
+    /// installation. `is_reported` says that an nftables event has shown such a change.
     pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
         if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
             self.restoration = None;
@@ -232,7 +239,8 @@ impl Fence {
         if count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
             return true;
         }
-        // The other program may have loaded a saved copy, which would block the VIPs of its time.
+        // Remove what is left of the table. The other program may have loaded a saved copy of
+        // the fence, which would block the VIPs that were held when it was saved.
         self.requests.send(self.table.remove().encode());
         let reason = "another program removes the table again and again".into();
         self.missing = Some(reason);
@@ -252,7 +260,7 @@ impl Fence {
     }
 }
 
-/// The numbers of VIPs in the table.
+/// Converts indexes of VIPs into the numbers that identify them in the fence's table.
 pub(super) fn numbers(vips: &[usize]) -> Vec<u32> {
     vips.iter().map(|vip| *vip as u32).collect()
 }

@@ -40,28 +40,30 @@ use chinthe_core::timing::Timing;
 use chinthe_wire::beacon;
 use chinthe_wire::seal::MAX_DATAGRAM;
 
-/// The fence sees all packets of the interfaces.
+/// The family `netdev` lets the fence see all packets of an interface, ARP included.
 pub(super) const FAMILY: Family = Family::Netdev;
 
 /// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which
 /// is 256.
 const MAX_INTERFACES: usize = 250;
 
-/// The bit that makes the number of a VIP the number of its extension.
+/// A VIP can have a second element in the set `open`, its extension, with which the guard keeps the
+/// fence open for longer. Its key is the VIP's number with this bit set.
 const EXTENSION: u32 = 1 << 31;
 
-/// The shortest time between two renewals of the set `held`. Its elements last longer by this time,
-/// so they still outlast the addresses. A renewal is expensive with many VIPs, because the kernel
-/// allocates a notification for each changed element.
+/// The shortest time between two renewals of the set `held`. The lifetime of its elements includes
+/// this time, so they still outlast the addresses. Renewals are rare because they are expensive
+/// with many VIPs: the kernel allocates a notification for each changed element.
 pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP_HEADER: usize = 8;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
-/// The kind and the length (in units of eight bytes) of the option with the target's MAC address.
+/// The type and the length (in units of eight bytes) of the ND option with the target's MAC
+/// address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 
-/// A VIP for [`Table::install`].
+/// What [`Table::install`] needs to know about a VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FencedVip {
     pub(crate) addresses: Vec<IpAddr>,
@@ -69,11 +71,13 @@ pub(crate) struct FencedVip {
     pub(crate) interface: [u8; 16],
     /// The MAC address of that interface.
     pub(crate) mac: Mac,
-    /// How long the VIP is open without beacons; `None` if it needs no fence.
+    /// How long the fence lets the VIP's packets pass without a beacon. `None` if this node doesn't
+    /// hold the VIP, which then needs no fence.
     pub(crate) open_for: Option<Duration>,
 }
 
-/// A table, by its name. `nft list table netdev NAME` shows it.
+/// Builds the requests for the fence's nftables table. `nft list table netdev NAME` shows the
+/// table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Table {
     pub(super) name: TableName,
@@ -81,7 +85,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Replaces the table. The number of a VIP is its index.
+    /// Builds the batch that replaces the whole table, with hooks on `interfaces`. A VIP's number
+    /// in the table is its index in `vips`.
     pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
         let mut batch = Batch::replacement(
             FAMILY,
@@ -121,8 +126,8 @@ impl Table {
             let source = version.source(version.netdev_packet());
             batch.add_rule("outgoing", &source.verdict_of(&version.named("vips")));
         }
-        // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861
-        // section 4.4.
+        // Find the claimed address: the sender's address of an ARP packet at offset 14 (RFC 826),
+        // and the target of a neighbour advertisement at offset 8 (RFC 4861 section 4.4).
         let claims = [
             (
                 arp().load(Header::Network, 14, 4, 0),
@@ -140,7 +145,8 @@ impl Table {
             let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
             batch.add_rule("outgoing", &address.verdict_in(map));
         }
-        // ARP packets may arrive: the guard has to see which other machines claim a VIP.
+        // Only incoming IP packets are filtered. ARP packets always pass, because the guard has to
+        // see which other machines claim a VIP.
         for version in Version::ALL {
             let target = version.destination(version.netdev_packet());
             batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
@@ -169,9 +175,10 @@ impl Table {
         Batch::removal(FAMILY, &self.name)
     }
 
-    /// Puts the fence around VIPs, and opens it for each one's time.
+    /// Adds VIPs to the set `held`, and lets the packets of each one pass for its given time.
     pub(crate) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
-        // Adding an element that exists does not renew it, so it has to be removed.
+        // Remove the VIPs from both sets first, because adding an existing element does not renew
+        // its timeout.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
         let mut batch = self.release(&numbers);
         remove_from(&mut batch, "open", &with_extensions(&numbers));
@@ -179,7 +186,8 @@ impl Table {
         batch
     }
 
-    /// Keeps the fence open for VIPs, for at least each one's time.
+    /// Keeps the fence open for each VIP for at least its given time, by replacing the VIP's
+    /// extension element.
     pub(crate) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(
@@ -203,8 +211,9 @@ impl Table {
             .iter()
             .map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
         batch.add_elements("held", held);
-        // A beacon changes only the expiry. A listing in which it is later than the element's
-        // timeout could not be loaded again.
+        // Set the element's timeout to at least a beacon's time, and only its expiration to `time`.
+        // A beacon changes only the expiration, and nft can't load a saved ruleset in which that
+        // exceeds the timeout.
         let open = vips
             .iter()
             .filter(|(_, time)| !time.is_zero())
@@ -217,14 +226,15 @@ impl Table {
         batch.add_elements("open", open);
     }
 
-    /// Closes the fence for VIPs.
+    /// Closes the fence for these VIPs, so that the kernel drops their packets while they are in
+    /// `held`.
     pub(crate) fn close(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", &with_extensions(vips));
         batch
     }
 
-    /// Keeps the fence around held VIPs, open or closed as it is.
+    /// Renews these VIPs in the set `held`, without changing whether their fence is open.
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "held", vips);
@@ -241,8 +251,8 @@ impl Table {
     /// Removes the fence around VIPs that this node does not hold any more.
     pub(super) fn release(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change,
-        // and miss it in `open` after it.
+        // Leave the VIPs in `open`. Otherwise a packet could find its VIP in `held` before the
+        // change, miss it in `open` after the change, and be dropped.
         remove_from(&mut batch, "held", vips);
         batch
     }
@@ -283,7 +293,8 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     }
 }
 
-/// The elements of a map that leads from the addresses of one IP version to a chain of their VIPs.
+/// The elements of a verdict map that jumps from each VIP address of one IP version to that VIP's
+/// chain, which is called `chain` plus the VIP's number.
 fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Vec<Attributes> {
     let addresses = vips
         .iter()
@@ -306,7 +317,7 @@ fn with_extensions(vips: &[u32]) -> Vec<u32> {
 
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
-    // The kernel refuses to remove an element that does not exist, so this adds it before.
+    // Add the elements first, because the kernel refuses to remove one that does not exist.
     batch.add_elements(
         set,
         vips.iter().map(|vip| timed(*vip, Duration::from_secs(1))),
@@ -324,14 +335,15 @@ fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], ta
     batch.add_rule(chain, &Rule::new().jump(target));
 }
 
-/// Reads the kernel's reply to [`Table::dump_open`].
+/// Parses the kernel's reply to [`Table::dump_open`] into the numbers of the VIPs whose fence is
+/// open.
 pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     let keys = reply.iter().flat_map(|part| nf_tables::keys(part));
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
-/// The last datagram of a beacon. One with many VIPs has many datagrams, and each would pass the
-/// rules of all VIPs.
+/// A rule that matches only the last datagram of a beacon, which is shorter than the full length. A
+/// beacon with many VIPs has many datagrams, and each would otherwise pass the rules of all VIPs.
 fn beacon() -> Rule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
     let ports = beacon::PORT.to_be_bytes().repeat(2);
@@ -358,10 +370,11 @@ fn advertisement() -> Rule {
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
-/// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element
-/// `open`. A closed VIP stays closed.
+/// A rule with which a beacon that leaves through `interface` renews a held VIP in the set `open`.
+/// It applies only while that set has the element `open`, so a beacon never reopens a closed fence.
 fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Rule {
-    // Most VIPs have no extension, so this order ends half of the rules at their first test.
+    // Test the set `open` first. Half of these rules are for extensions, which most VIPs don't
+    // have, so they end at their first test.
     Rule::new()
         .load_key(open)
         .in_set("open")
@@ -372,9 +385,9 @@ fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Ru
         .renew_in("open", timeout)
 }
 
-/// An element that expires.
+/// A set element for a VIP's number that expires after `lifetime`.
 fn timed(vip: u32, lifetime: Duration) -> Attributes {
-    // With zero, the kernel would keep the element forever.
+    // Use at least 1 ms: with a timeout of zero, the kernel would keep the element forever.
     element(&vip.to_ne_bytes()).duration(
         NFTA_SET_ELEM_TIMEOUT,
         lifetime.max(Duration::from_millis(1)),

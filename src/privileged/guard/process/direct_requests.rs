@@ -14,22 +14,23 @@ use super::routing::Routing;
 use crate::guard::clock::now;
 use chinthe_core::{Mac, Time};
 
-/// How many gateways of each IP version get a request with every announcement. Further ones count
-/// as other machines.
+/// How many gateways of each IP version get a direct ARP or ND request with every announcement.
+/// Further gateways take turns with the other machines.
 const MAX_GATEWAYS: usize = 4;
-/// How many requests the other machines get in one [`PERIOD`]. The next announcements continue with
-/// those that got none.
+/// The maximum number of direct ARP or ND requests to machines other than gateways in one
+/// [`PERIOD`]. The next announcement continues with the machines that got none.
 const MAX_REQUESTS: usize = 256;
 const PERIOD: Duration = Duration::from_millis(50);
 
 /// A machine's address, and its MAC address if it is known.
 type Target = (IpAddr, Option<Mac>);
 
-/// Limits the number of requests.
+/// Sends the direct ARP and ND requests that follow an announcement, with a rate limit.
 #[derive(Default)]
 pub(super) struct DirectRequests {
     period_ends_at: Time,
-    /// The requests to other machines than gateways: in this period, and since the start.
+    /// How many requests have gone to machines other than gateways in this period. `sent` is the
+    /// position at which the next announcement continues.
     sent_in_period: usize,
     sent: usize,
 }
@@ -50,23 +51,27 @@ impl DirectRequests {
         let in_kernel = routing
             .neighbours(open.link.index)
             .map(|neighbour| (neighbour.address, neighbour.mac));
-        // What the guard has received itself is more recent.
+        // Where both know a machine, the MAC address that the guard has received itself replaces
+        // the kernel's, because it is more recent.
         let mut known: BTreeMap<IpAddr, Option<Mac>> =
             in_kernel.chain(reachability.machines(at)).collect();
         let gateways = routing
             .gateways(open.link.index)
             .map(|gateway| (gateway, known.remove(&gateway).flatten()));
         let mut gateways: Vec<Target> = gateways.collect();
-        // The cluster's nodes follow gratuitous ARP.
+        // Skip machines without a known MAC address, and the cluster's own nodes, which accept
+        // gratuitous ARP.
         known.retain(|_, mac| mac.is_some_and(|mac| !reachability.is_node(mac)));
         gateways.retain(|(gateway, _)| !vips.contains(gateway));
         for (vip, (address, mac)) in self.choose(vips, &gateways, &Vec::from_iter(known), now()) {
-            // The announcement has reported an interface that can't send.
+            // Ignore a send error: the announcement before it has already reported that the
+            // interface can't send.
             let _ = open.neighbours.ask_from(vip, address, mac);
         }
     }
 
-    /// The sender and the target of each request.
+    /// Chooses the requests to send now, each as (VIP, machine). The first gateways always get one,
+    /// and the other machines take turns within the rate limit.
     fn choose(
         &mut self,
         vips: &[IpAddr],
@@ -89,7 +94,8 @@ impl DirectRequests {
                 .chain(others.iter().filter(|(address, _)| is_version(address)))
                 .collect();
             let pairs = vips.len() * others.len();
-            // Half of the limit is left for the other version and for other interfaces.
+            // Use at most half of the limit, to leave some for the other IP version and for other
+            // interfaces.
             let count = pairs
                 .min(MAX_REQUESTS / 2)
                 .min(MAX_REQUESTS - self.sent_in_period);

@@ -24,11 +24,12 @@ use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_ch
 use chinthe_core::guard::{Event, Guard, GuardedVip, Part, Report};
 use chinthe_wire::beacon;
 
-/// How often the guard tries to install the fence before it waits: an interface can disappear
-/// meanwhile.
+/// How often the guard tries to install the fence in a row. An attempt fails if an interface
+/// disappears between the listing and the installation.
 const INSTALL_ATTEMPTS: usize = 3;
 
-/// The tables of this daemon. They are missing if the kernel has no `nf_tables`.
+/// The guard's nftables tables for the fence and for the ring. They are missing if the kernel has
+/// no `nf_tables`.
 pub(super) struct Firewall {
     reporter: Reporter,
     table: TableName,
@@ -97,14 +98,15 @@ impl Firewall {
     ) {
         let open = |table: &Table| change(table, &opening_times(chosen, vips));
         if self.change_fence(open).await.is_err() {
-            // Another program has removed the table, and the guard has not read that message yet.
+            // The change fails if another program has removed the table, and the guard has not read
+            // that event yet.
             self.install_fence(vips, interfaces).await;
         }
     }
 
     pub(super) async fn close_fence(&self, vips: &[usize]) {
-        // This fails only if another program has removed the table. The next one is closed for
-        // these VIPs.
+        // This fails only if another program has removed the table. The guard then installs a new
+        // one, in which these VIPs are closed.
         let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
     }
 
@@ -117,7 +119,7 @@ impl Firewall {
         }
     }
 
-    /// Removes the fence for good: because the guard ends, or because no beacons leave the
+    /// Removes the fence permanently: because the guard ends, or because no beacons leave the
     /// interface `blocked`.
     pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
         let group = beacon::GROUP;
@@ -141,8 +143,8 @@ impl Firewall {
         }
     }
 
-    /// Keeps all rules in force, and starts to check whether the fence is open for those of
-    /// `leased` that are held. Does not wait.
+    /// Renews the rules of the fence and of the ring, and starts to check whether the fence is open
+    /// for the held VIPs among `leased`. Does not wait for the kernel.
     pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
         self.fence.renew_around(
             leased
@@ -164,7 +166,8 @@ impl Firewall {
         }
     }
 
-    /// Reports whether the kernel accepts the rules that pass packets on, as soon as that is known.
+    /// Reports whether the kernel has accepted the trial installation of the ring's rules, as soon
+    /// as the result is known.
     fn report_trial(&mut self) {
         if let Some(result) = self.move_rules.take_trial() {
             self.reporter
@@ -184,8 +187,9 @@ impl Firewall {
         self.remove_unused_forwarding();
     }
 
-    /// Removes the forwarder's rules if no service needs them. They are those of a killed process
-    /// or a saved copy, and would take the clients of a service.
+    /// Removes the forwarder's table if no service has `forward = "kernel"`. Such a table is left
+    /// from a killed process or from a saved ruleset, and would divert the clients of a proxied
+    /// service.
     fn remove_unused_forwarding(&self) {
         if self.is_forwarding_unused {
             self.move_rules.remove_forwarding();
@@ -253,8 +257,9 @@ impl Firewall {
             && !is_due
             && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
         {
-            // The fence is open as after a beacon. The renewal of a hold may be unread, and the
-            // rest of its time may end before the next beacon.
+            // Open the restored fence for as long as a beacon would, not just for the rest of each
+            // hold. The hold's renewal may still be unread, and the rest could end before the next
+            // beacon.
             let mut fenced = fenced_vips(guard.vips(), interfaces);
             let open = fenced
                 .iter_mut()
@@ -283,7 +288,8 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
     fenced.collect()
 }
 
-/// The content of the rules for draining VIPs.
+/// Collects what the ring's nftables rules need to know about the VIPs that drain or whose packets
+/// are passed on.
 fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
     let mut moves = Moves::default();
     for (at, vip) in vips.iter().enumerate() {
@@ -323,7 +329,8 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
     moves
 }
 
-/// The numbers of some of the VIPs in the fence, and how long it stays open for each one.
+/// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to
+/// stay open for it.
 fn opening_times(chosen: &[usize], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
     chosen
         .iter()

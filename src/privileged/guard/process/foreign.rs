@@ -14,17 +14,17 @@ use crate::guard::clock::now;
 use chinthe_core::Time;
 use chinthe_core::guard::{GuardedVip, Report, count_recent};
 
-/// If other programs add the addresses of a VIP this often within this time, the guard waits as
-/// long before it removes them again.
+/// If other programs add a VIP's address more than `MAX_REMOVALS` times within `REMOVAL_PERIOD`,
+/// the guard waits for that period before it removes the address again.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
-/// The search for such addresses.
+/// Finds and removes VIP addresses that other programs have added on this machine.
 pub(super) struct ForeignAddresses {
     reporter: Reporter,
     /// When the next search is due.
     pub(super) check_at: Option<Time>,
-    /// For each VIP: when other programs added an address.
+    /// For each VIP, the recent times at which another program has added one of its addresses.
     additions: Vec<Vec<Time>>,
 }
 
@@ -37,7 +37,8 @@ impl ForeignAddresses {
         }
     }
 
-    /// `socket` is any socket. The kernel needs one to look up the name of an interface.
+    /// Removes the VIP addresses that other programs have added, if a search is due. `socket` can
+    /// be any socket: it is only used to look up the names of interfaces.
     pub(super) async fn remove_if_due(
         &mut self,
         vips: &[GuardedVip],
@@ -70,11 +71,12 @@ impl ForeignAddresses {
                 && address.is_single()
                 && address.interface == interfaces.of(vip).index()
             {
-                // The next renewal turns it into a lease.
+                // Keep a /32 or /128 of a held VIP on its own interface: the next renewal turns it
+                // into a lease.
                 continue;
             }
-            // If this node holds the VIP, it has the address a second time, and connections
-            // continue.
+            // Removing the foreign address is safe even on the holder: the guard's own copy of the
+            // address stays, so connections continue.
             let removed =
                 if count_recent(&mut self.additions[vip], REMOVAL_PERIOD, now()) > MAX_REMOVALS {
                     self.check_at.get_or_insert(now() + REMOVAL_PERIOD);

@@ -19,16 +19,16 @@ use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, Report, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
 
-/// While a VIP's interface can't have it, the guard reads the interface's state this often: the
-/// kernel doesn't report that IPv6 was switched on.
+/// While an interface is unusable for a VIP, the guard polls its state this often, because the
+/// kernel sends no event when IPv6 is switched on.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long an interface may wait for its first IPv4 address: at boot it can come by DHCP. After
-/// this time the VIP may be the only one.
+/// How long the guard waits for an interface's first IPv4 address, which can come by DHCP at boot.
+/// After this time it assumes that the VIP is the interface's only address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A VIP stays on an interface that is without its own addresses for this long. Programs that
-/// configure the network remove an address and add it again at once.
+/// How long an interface may be without its own addresses before it counts as unusable for a VIP.
+/// Programs that configure the network remove an address and add it again at once.
 const ADDRESS_PAUSE: Duration = Duration::from_millis(200);
 
 /// A network interface that has VIPs.
@@ -39,10 +39,12 @@ pub(super) struct Interface {
     pub(super) vips: Vec<IpAddr>,
     /// `None` while there is no interface with this name.
     pub(super) open: Option<OpenInterface>,
-    /// Until then it waits for its first IPv4 address.
+    /// Until this time the interface is unusable for IPv4 VIPs, unless it gets an IPv4 address of
+    /// its own.
     waits_until: Time,
-    /// Since when it has none of the IPv4 or IPv6 addresses any more that it had besides the VIPs.
+    /// Since when the interface has had none of its own IPv4 addresses. VIPs don't count.
     ipv4_lost_at: Option<Time>,
+    /// Since when the interface has had none of its own routable IPv6 addresses.
     ipv6_lost_at: Option<Time>,
 }
 
@@ -57,12 +59,12 @@ pub(super) struct OpenInterface {
 
 /// How an interface differs from its last state.
 pub(super) struct Update {
-    /// The kernel's number of the interface that had this name.
+    /// The index of the interface that had this name before the update.
     pub(super) former_index: u32,
-    /// The interface is another one, or has another MAC address.
+    /// The name now belongs to another interface, or the MAC address has changed.
     pub(super) is_replaced: bool,
     pub(super) comes_up: bool,
-    /// The addresses that can be those of held VIPs.
+    /// The interface's /32 and /128 addresses. Those of held VIPs have to be among them.
     pub(super) present: Vec<IpAddr>,
 }
 
@@ -86,13 +88,14 @@ async fn read_state(
 }
 
 impl Interface {
-    /// An interface that has not been looked for yet.
+    /// Creates the record for the interface `name`, before its state is read from the kernel.
     fn new(name: &str, all_vips: &[GuardVip]) -> Self {
         let here = || all_vips.iter().filter(|vip| vip.interface == name);
         let vips = here()
             .flat_map(|vip| vip.addresses.iter().copied())
             .collect();
-        // The tunnel gets no address from other programs.
+        // Don't wait for a first IPv4 address if a VIP was already in use on this interface, or if
+        // it is the tunnel, which gets no address from other programs.
         let is_ready = here()
             .any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
         let waits_until = if is_ready {
@@ -110,13 +113,13 @@ impl Interface {
         }
     }
 
-    /// The kernel's number of the interface; 0 if it is missing. The kernel gives this number to no
-    /// interface.
+    /// The interface index; 0 if the interface is missing. No real interface has the index 0.
     pub(super) fn index(&self) -> u32 {
         self.open.as_ref().map_or(0, |open| open.link.index)
     }
 
-    /// The kernel's own name of the interface. The configuration may have an alternative one.
+    /// The interface's primary name, padded for nftables rules. The configuration may use an
+    /// alternative name, which rules don't match.
     pub(super) fn name_in_rules(&self) -> [u8; 16] {
         interface_name(
             self.open
@@ -137,8 +140,9 @@ impl Interface {
         self.open.as_ref().is_some_and(|open| open.link.up)
     }
 
-    /// Adapts to the state in the kernel. A new interface gets new sockets. `node` is the node's
-    /// own address, and `is_vip` recognizes the addresses of all VIPs.
+    /// Updates this record from the interface's state in the kernel. A new interface gets new
+    /// sockets. `node` is the node's own address, and `is_vip` recognizes the addresses of all
+    /// VIPs.
     fn adapt(
         &mut self,
         link: Option<Link>,
@@ -150,7 +154,8 @@ impl Interface {
         let is_from_guard =
             |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
         own.retain(|address| !is_vip(&address.ip) && !is_from_guard(address.ip));
-        // The node's own address is the preferred source.
+        // Sort the node's own address first, because the first one becomes the source of ARP and ND
+        // requests.
         own.sort_by_key(|address| address.ip != node);
         let before = self.open.as_ref().map_or(&[][..], |open| &open.own);
         update_lost_at(&mut self.ipv4_lost_at, before, &own, |ip| ip.is_ipv4());
@@ -178,7 +183,8 @@ impl Interface {
         Ok(())
     }
 
-    /// When the loss of its own addresses will have an effect.
+    /// The time at which the interface becomes unusable because it has lost its own addresses, if
+    /// that is still to come.
     fn loss_counts_at(&self, now: Time) -> Option<Time> {
         let lost_at = self.ipv4_lost_at.into_iter().chain(self.ipv6_lost_at);
         lost_at
@@ -187,8 +193,8 @@ impl Interface {
             .min()
     }
 
-    /// The sender that an ARP request names instead of a VIP: an own address of the same subnet, or
-    /// none (RFC 5227 section 1.1).
+    /// The sender address to put into ARP requests in place of a draining VIP: an own address of
+    /// the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
     pub(super) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
         match self.own_address_beside(vip.into()) {
             Some(IpAddr::V4(address)) => address,
@@ -207,8 +213,8 @@ impl Interface {
         Some(own.find(|own| own.has_in_subnet(vip))?.ip)
     }
 
-    /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length
-    /// leads. None if the interface is missing.
+    /// The addresses of a VIP whose subnet is unknown, because the interface has no own address in
+    /// it and the VIP has no prefix length. Empty if the interface is missing.
     fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
         let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
         let addresses = vip
@@ -237,7 +243,8 @@ impl Interface {
         }
     }
 
-    /// Whether the interface can have an address, and a route to the clients that use it.
+    /// Whether the interface is usable for a VIP address of this IP version: it has not lost its
+    /// own addresses of that version, and doesn't still wait for its first one.
     pub(super) fn can_have(&self, vip: IpAddr) -> bool {
         let now = now();
         let is_lost =
@@ -289,7 +296,7 @@ pub(super) struct Interfaces {
     pub(super) kernel: Kernel,
     reporter: Reporter,
     pub(super) all: Vec<Interface>,
-    /// In the order of the guard's VIPs.
+    /// The VIPs with their interfaces, in the order of the guard's VIPs.
     pub(super) vips: Vec<AttachedVip>,
     /// The node's own address.
     pub(super) node: IpAddr,
@@ -304,7 +311,7 @@ pub(super) struct AttachedVip {
     pub(super) config: GuardVip,
     /// The index in [`Interfaces::all`].
     pub(super) interface: usize,
-    /// The last [`VipReport::Link`].
+    /// The last [`VipReport::Link`] that was sent for this VIP, so that only changes are reported.
     reported: Option<VipReport>,
 }
 
@@ -324,8 +331,8 @@ impl Interfaces {
                 .unwrap_or(all.len());
             if interface == all.len() {
                 let mut new = Interface::new(&vip.interface, &config.vips);
-                // The guard is about to remove former VIPs. That must not look like the loss of an
-                // own address.
+                // Count former VIPs as VIPs too. The guard is about to remove them, and that must
+                // not look like the loss of an own address.
                 let is_vip = |address: &IpAddr| {
                     config
                         .vips
@@ -376,18 +383,19 @@ impl Interfaces {
             .position(|vip| vip.config.addresses.contains(&address))
     }
 
-    /// Whether the interface of a VIP can have it, as far as the kernel shows.
+    /// Whether the VIP's interface is up and usable for all of the VIP's addresses.
     pub(super) fn is_usable_for(&self, vip: usize) -> bool {
         self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
     }
 
-    /// Whether a packet is from this machine. Linux also answers ARP requests for the addresses of
-    /// other interfaces, so a second interface on the same network answers for a VIP.
+    /// Whether a MAC address belongs to this machine. Linux also answers ARP requests for the
+    /// addresses of other interfaces, so a second interface on the same network answers for a VIP.
     pub(super) fn is_own(&self, mac: Mac) -> bool {
         self.own_macs.values().any(|own| *own == mac)
     }
 
-    /// Returns the interfaces that the kernel's events may concern.
+    /// Records the MAC addresses in the kernel's events. Returns the indexes in `all` of the
+    /// interfaces that may have changed.
     pub(super) fn record_changes(&mut self, changes: &[Change]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
         for change in changes {
@@ -400,8 +408,8 @@ impl Interfaces {
                 Change::Address { interface: index } | Change::LinkRemoved { interface: index } => {
                     interface.index() == *index
                 }
-                // The configuration can have an alternative name, so each new interface may be a
-                // missing one.
+                // Any link event may concern a missing interface. Comparing names is not enough,
+                // because the configuration can use an alternative name.
                 Change::Link(link) => interface.open.is_none() || interface.index() == link.index,
                 Change::Unknown => true,
             };
@@ -410,7 +418,8 @@ impl Interfaces {
         affected
     }
 
-    /// Reads the state of an interface and adapts to it. `None` if the kernel does not answer.
+    /// Reads the state of an interface from the kernel, and returns how it has changed. `None` if
+    /// reading fails.
     pub(super) async fn update(&mut self, at: usize) -> Option<Update> {
         let Self {
             kernel,
@@ -449,8 +458,9 @@ impl Interfaces {
         })
     }
 
-    /// Has the kernel ask again for neighbours that did not answer: the link was down, or the fence
-    /// has dropped the requests because of their new MAC address.
+    /// Removes the interface's unresolved neighbour entries, so that the kernel asks for them again
+    /// at once. They could not be resolved because the link was down, or because the fence dropped
+    /// the requests after the MAC address had changed.
     pub(super) async fn forget_unresolved(&self, at: usize) {
         let interface = &self.all[at];
         if let Err(error) = self
@@ -465,7 +475,7 @@ impl Interfaces {
         }
     }
 
-    /// Reports which VIPs their interfaces can have, if that has changed.
+    /// Reports for each VIP whether its interface is usable, if that has changed.
     pub(super) fn report_links(&mut self) {
         let now = now();
         self.recheck_at = None;

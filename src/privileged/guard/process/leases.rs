@@ -17,9 +17,10 @@ use chinthe_core::guard::{Event, Guard, Part, Report};
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(super) struct Leases {
     reporter: Reporter,
-    /// In the order of the guard's VIPs.
+    /// The lease of each VIP, in the order of the guard's VIPs.
     vips: Vec<Lease>,
-    /// Addresses that the guard before had on another interface, or for a VIP that is gone.
+    /// Addresses that the previous guard had on another interface, or for a VIP that a reload has
+    /// removed. This guard removes them.
     former_addresses: Vec<IpAddr>,
     routes: Routes,
     /// Why the kernel has refused a route at the last renewal.
@@ -31,9 +32,10 @@ pub(super) struct Leases {
 /// What the kernel has while this node holds or drains a VIP.
 #[derive(Clone, Default)]
 struct Lease {
-    /// The addresses that the interface can have.
+    /// The VIP's addresses that are leased. Those of an IP version for which the interface is
+    /// unusable are left out.
     addresses: Vec<IpAddr>,
-    /// The next node of the ring, to which the kernel has a route.
+    /// The MAC address of the next node in the ring, for which a next hop is installed.
     next: Option<Mac>,
 }
 
@@ -59,8 +61,8 @@ impl Leases {
     pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard, interfaces).await;
-        // If the VIP were announced before it receives packets, clients would lose their first
-        // ones.
+        // Wait until the last new IPv6 address has its local route. If the VIP were announced
+        // earlier, clients would lose their first packets.
         let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
             self.reporter
@@ -69,7 +71,7 @@ impl Leases {
         }
     }
 
-    /// Starts a renewal. The loop goes on while the kernel works.
+    /// Starts to renew the leases of these VIPs. The guard's loop continues while the kernel works.
     pub(super) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         if vips.is_empty() {
             self.report_route(None);
@@ -79,7 +81,8 @@ impl Leases {
         }
     }
 
-    /// Waits for the end of the renewal; forever if there is none.
+    /// Waits for the running renewal of the leases, and reports its result. Never returns if none
+    /// is running.
     pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
         let mut refused = super::task_result(&mut self.renewal).await;
         self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
@@ -96,7 +99,7 @@ impl Leases {
         }
     }
 
-    /// The changes that add the addresses of VIPs, or renew their leases.
+    /// Builds the batch that adds the addresses and routes of these VIPs, or renews their leases.
     fn lease(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
         let mut batch = Batch::with_lease(guard.timing().lease());
         if let Some(routed) = vips.iter().find(|vip| guard.vips()[**vip].config.is_routed) {
@@ -107,8 +110,8 @@ impl Leases {
             let lease = &mut self.vips[at];
             let interface = interfaces.of(at);
             let mut addresses = vip.config.addresses.clone();
-            // An interface that can have none is about to lose the VIP, or to get its own addresses
-            // back.
+            // Leave out the addresses for which the interface is unusable, unless that is all of
+            // them. In that case it is about to lose the VIP, or to get its own addresses back.
             if (!vip.is_draining || vip.config.is_routed)
                 && addresses.iter().any(|address| interface.can_have(*address))
             {
@@ -205,14 +208,14 @@ impl Leases {
 
     async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard, interfaces: &Interfaces) {
         let mut refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
-        // The next renewal reports a route that is missing.
+        // Ignore a refused route here. The next renewal tries again and reports it.
         refused.remove(&ANY_ROUTE);
         self.reporter.refused_addresses(action, &refused);
         guard.handle(Event::Finished(vips_with(&refused, guard)), now());
     }
 
-    /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that
-    /// don't drain, and former addresses.
+    /// Removes what an earlier guard has left behind: the addresses and routes of `vips`, addresses
+    /// on `lo` of VIPs that no longer drain, and former addresses.
     pub(super) async fn remove_stale_addresses(
         &self,
         vips: &[usize],
@@ -244,7 +247,8 @@ impl Leases {
                 all.iter()
                     .any(|found| found.ip == *address && found.is_single() && !found.is_lease)
             };
-            // Also addresses that are missing: that shows whether the guard may change addresses.
+            // Remove the addresses even if they are absent: the kernel's reply shows whether the
+            // guard has the permission to change addresses.
             let ours = guard.vips()[*vip]
                 .config
                 .addresses
@@ -252,8 +256,9 @@ impl Leases {
                 .filter(|address| !is_foreign(address));
             ours.for_each(|address| batch.remove(interfaces.of(*vip).index(), *address));
         }
-        // Another node may have taken a VIP that was removed while no guard ran. But a reload can
-        // have changed all of its addresses.
+        // Report a VIP that has none of its addresses: they expired or were removed while no guard
+        // ran, so another node may have taken it. Skip that after a reload that has changed
+        // addresses, because the new ones are not there yet.
         for vip in (0..guard.vips().len()).filter(|_| self.former_addresses.is_empty()) {
             if !all
                 .iter()
@@ -271,7 +276,8 @@ impl Leases {
                 if guard.vips()[vip].is_draining && !guard.vips()[vip].config.is_routed {
                     continue;
                 }
-                // The ring still passes packets on.
+                // The earlier guard was draining this VIP, so the ring still passes its packets to
+                // this node.
                 guard.handle(Event::WasDraining(vip), now());
                 batch.remove(LOOPBACK, found.ip);
             } else if self.former_addresses.contains(&found.ip) {
@@ -289,7 +295,8 @@ impl Leases {
         })
     }
 
-    /// Compares the held VIPs of the interface `at` with its new state.
+    /// Checks the held VIPs after their interface `at` has changed, and tells the guard if
+    /// addresses are missing or have to move.
     pub(super) async fn follow_interface(
         &self,
         at: usize,
@@ -298,8 +305,8 @@ impl Leases {
         interfaces: &Interfaces,
     ) {
         if update.former_index != interfaces.all[at].index() {
-            // Another interface has got the name. The removal also succeeds if the former one is
-            // gone.
+            // The name now belongs to another interface, so remove the VIPs from the former one.
+            // That also succeeds if the former one is gone.
             let mut batch = Batch::default();
             for vip in interfaces
                 .vips_on(at)
@@ -314,7 +321,7 @@ impl Leases {
             let refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
             self.reporter.refused_addresses("remove", &refused);
         }
-        // The daemon releases a VIP if the interface can't have it.
+        // Skip VIPs for which the interface is unusable, because the daemon releases those.
         for vip in interfaces
             .vips_on(at)
             .filter(|vip| interfaces.is_usable_for(*vip))
@@ -334,7 +341,8 @@ impl Leases {
 }
 
 impl Lease {
-    /// Adds the changes with which the kernel finds the next node of the ring, and no earlier one.
+    /// Adds the changes to `batch` that install the next hop to the ring's next node, and remove
+    /// the one to the previous next node.
     fn route_to(&mut self, next: Option<Mac>, is_routed: bool, interface: u32, batch: &mut Batch) {
         let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
@@ -342,8 +350,8 @@ impl Lease {
             .into_iter()
             .filter_map(|is_version| self.addresses.iter().copied().find(is_version))
         {
-            // The kernel removes the route with this address. All VIPs on the tunnel share their
-            // routes.
+            // The kernel removes the route together with its source address. VIPs on the tunnel
+            // share their routes, so those use the tunnel's anchor address.
             let source = if is_routed { ANCHOR } else { address };
             if let Some(mac) = next {
                 batch.add_next_hop(interface, source, next_hop(address, mac), mac);

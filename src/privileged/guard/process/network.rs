@@ -14,7 +14,7 @@ use chinthe_core::{Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
-/// The nodes that receive the guard's resignations.
+/// Sends the guard's resignations to the other nodes.
 pub(super) struct Peers {
     /// This node's own address.
     address: IpAddr,
@@ -65,7 +65,8 @@ fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Announces the addresses of a VIP, and returns the report of it.
+/// Announces the addresses of a VIP by gratuitous ARP or ND. Returns the report for the daemon,
+/// with the number of failures.
 pub(super) fn announce(
     addresses: &[IpAddr],
     first: bool,
@@ -94,9 +95,11 @@ pub(super) fn ping(addresses: &[IpAddr], interface: &Interface) {
     }
 }
 
-/// Asks the machines of `target` whether they use the addresses.
+/// Sends ARP or ND probes for the addresses: as a broadcast, to one MAC address, or both, as
+/// `target` says.
 pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
-    // The daemon knows when the interface is missing or down. Then there are no replies.
+    // A missing interface needs no error here, because the guard reports its state to the daemon
+    // separately.
     let Some(open) = &interface.open else { return };
     for address in addresses {
         for recipient in target
@@ -110,8 +113,8 @@ pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
     }
 }
 
-/// Reads what other machines have sent. Returns the events, each claim once, and whether there may
-/// be more.
+/// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
+/// each claim only once, and whether more packets may be queued.
 pub(super) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,

@@ -22,34 +22,37 @@ use crate::guard::clock::now;
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{Mac, Time, VipId};
 
-/// The time between two rounds. In each round the guard reads what has arrived since the last one,
-/// and asks again.
+/// The length of a round of the reachability check. In each round the guard reads the ARP and ND
+/// packets since the last round, and sends new requests.
 const ROUND: Duration = Duration::from_millis(400);
-/// The time between two rounds while it is not clear whether any machine answers.
+/// The length of a round of the reachability check while no machine has answered and the result is
+/// still open.
 const QUICK_ROUND: Duration = Duration::from_millis(50);
-/// After this many rounds without a packet, the interface reaches no machine. With 30 % packet
-/// loss, one machine's answers are missing in so many rounds once in 800 cases.
+/// After this many rounds without a packet, the guard reports that the interface reaches no
+/// machine. With 30 % packet loss, a single machine's answers are missing in so many rounds once in
+/// 800 cases.
 const SILENT_ROUNDS: u32 = 10;
-/// After this many rounds without a packet, the rounds slow down again. The daemon has decided by
-/// then.
+/// After this many silent rounds, the guard returns from `QUICK_ROUND` to `ROUND`. The daemon has
+/// decided by then whether to give up its VIPs.
 const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
 /// The machine that the guard asks is replaced by another one after it has been silent for this
 /// many rounds.
 const REPLACEMENT_ROUNDS: u32 = 2;
-/// How often the guard asks a gateway, and how long its answer is valid.
+/// How often the guard sends an ARP or ND request to a gateway, and how long a reply counts.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many machines the guard remembers for each interface.
 const MAX_KNOWN: usize = 16;
 
-/// The watch over all interfaces.
+/// Checks by ARP and ND whether each interface of the VIPs still reaches other machines and its
+/// gateways.
 #[derive(Debug, Default)]
 pub(super) struct ReachabilityWatch {
-    /// In the order of the guard's interfaces.
+    /// The state of each interface, in the order of the guard's interfaces.
     interfaces: Vec<Reachability>,
     /// The MAC addresses of the cluster's nodes.
     nodes: BTreeSet<Mac>,
-    /// What the daemon knows of the gateways of each VIP.
+    /// What was last reported to the daemon about the gateways of each VIP.
     reported_gateways: BTreeMap<VipId, Option<bool>>,
     /// When the current round ends.
     round_ends_at: Time,
@@ -70,13 +73,14 @@ impl ReachabilityWatch {
         self.round_ends_at = Time::ZERO;
     }
 
-    /// Asks a machine at once, because another node reaches it.
+    /// Adds a machine that another node reaches to those that the guard asks, and starts the next
+    /// round at once.
     pub(super) fn try_neighbour(&mut self, interface: usize, address: IpAddr) {
         self.interface(interface).try_neighbour(address);
         self.round_ends_at = Time::ZERO;
     }
 
-    /// A packet has arrived from a machine that claims this address, which is not a VIP.
+    /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
     pub(super) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac) {
         if let Some(gateway) = self.interface(interface).gateways.get_mut(&address) {
             gateway.answer = Some((now(), mac));
@@ -110,7 +114,8 @@ impl ReachabilityWatch {
         &mut self.interfaces[interface]
     }
 
-    /// Ends the current round if it is time, reports what has changed, and starts the next one.
+    /// Ends the current round of the reachability check if that is due, reports what has changed,
+    /// and sends the requests of the next round.
     pub(super) fn watch(
         &mut self,
         interfaces: &Interfaces,
@@ -131,7 +136,8 @@ impl ReachabilityWatch {
                     self.record_packet(at, address, mac);
                 }
             }
-            // The daemon knows that an interface without a carrier reaches nothing.
+            // Skip an interface without a carrier. The daemon learns of that from the link's own
+            // report.
             if !open.link.up {
                 continue;
             }
@@ -143,7 +149,8 @@ impl ReachabilityWatch {
                 .gateways_to_ask(gateways, &interface.vips)
             {
                 let _ = open.neighbours.ask(address, mac);
-                // The first answer lets this node preempt, so it should not wait for a whole round.
+                // Use quick rounds until a gateway has answered, because this node may preempt only
+                // after that.
                 is_any_unclear |= mac.is_none();
             }
             for vip in interfaces
@@ -174,7 +181,7 @@ impl ReachabilityWatch {
             }
             is_any_unclear |= reachability.is_unclear();
             for (address, mac) in reachability.to_ask() {
-                // A packet that can't be sent has no answer either.
+                // A send error is ignored, and looks like a missing reply.
                 let _ = open.neighbours.ask(address, mac);
             }
         }
@@ -205,7 +212,7 @@ impl ReachabilityWatch {
 /// What the guard knows of the machines on one interface's network.
 #[derive(Debug, Default)]
 struct Reachability {
-    /// The machine that was heard last comes first.
+    /// The known machines. The one from which a packet arrived last comes first.
     known: Vec<Neighbour>,
     /// The machine that the guard asks in each round, and reports.
     chosen: Option<IpAddr>,
@@ -213,7 +220,7 @@ struct Reachability {
     chosen_silent: u32,
     /// How many rounds in a row all machines were silent.
     silent: u32,
-    /// What the daemon knows.
+    /// The result that was last reported to the daemon.
     reported: Option<Answering>,
     gateways: BTreeMap<IpAddr, Gateway>,
 }
@@ -221,12 +228,12 @@ struct Reachability {
 #[derive(Debug, Clone, Copy, Default)]
 struct Gateway {
     due_at: Time,
-    /// When it has last answered, and from which MAC address.
+    /// When the gateway last answered, and from which MAC address.
     answer: Option<(Time, Mac)>,
 }
 
 impl Gateway {
-    /// `None` unless it has answered within this time.
+    /// The gateway's MAC address, if it has answered within the last `time`.
     fn mac_within(&self, time: Duration) -> Option<Mac> {
         self.answer
             .filter(|(at, _)| now().since(*at) < time)
@@ -234,7 +241,7 @@ impl Gateway {
     }
 }
 
-/// The machine that answers; `None` if none does.
+/// The result for an interface: the address of a machine that answers, or `None` if none does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Answering(Option<IpAddr>);
 
@@ -244,7 +251,7 @@ struct Neighbour {
     address: IpAddr,
     /// `None` if only the address is known.
     mac: Option<Mac>,
-    /// A packet has arrived from it since the last round.
+    /// A packet has arrived from this machine in the current round.
     heard: bool,
 }
 
@@ -262,8 +269,8 @@ impl Reachability {
         );
     }
 
-    /// Follows the routes, and returns the gateways that are due. Only those of the IP versions of
-    /// `vips` can be asked.
+    /// Updates the list of gateways to those `present` in the routes, and returns the ones whose
+    /// next request is due. Only gateways of the IP versions of `vips` are kept.
     fn gateways_to_ask(
         &mut self,
         present: impl Iterator<Item = IpAddr>,
@@ -284,13 +291,15 @@ impl Reachability {
             .filter(|(_, gateway)| now() >= gateway.due_at);
         let ask = |(address, gateway): (&IpAddr, &mut Gateway)| {
             gateway.due_at = now() + GATEWAY_INTERVAL;
-            // A silent gateway may have got another MAC address.
+            // Ask by broadcast if the gateway has been silent for a while, because its MAC address
+            // may have changed.
             (*address, gateway.mac_within(GATEWAY_TIMEOUT / 3))
         };
         due.map(ask).collect()
     }
 
-    /// See [`VipReport::Gateway`].
+    /// Whether a gateway answers for each IP version of a VIP that has gateways. `None` if there is
+    /// no gateway. See [`VipReport::Gateway`].
     fn reaches_gateway(&self, vip: &[IpAddr]) -> Option<bool> {
         let versions = [true, false]
             .into_iter()
@@ -307,7 +316,8 @@ impl Reachability {
         answers.min()
     }
 
-    /// Removes the machine that was silent for the longest time if there are too many.
+    /// If the list of known machines is full, removes the one that has been silent longest, but
+    /// never the chosen one.
     fn make_room(&mut self) {
         if self.known.len() >= MAX_KNOWN {
             let oldest = self
@@ -344,7 +354,7 @@ impl Reachability {
             .filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
     }
 
-    /// Ends a round. Returns what has changed for the daemon.
+    /// Ends a round of the reachability check. Returns the result for the daemon if it has changed.
     fn end_round(&mut self) -> Option<Answering> {
         let heard = |address: Option<IpAddr>| {
             self.known
@@ -384,7 +394,8 @@ impl Reachability {
     fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let is_silent = self.silent > 0;
         let chosen = self.chosen;
-        // A machine may have got another MAC address.
+        // Ask by broadcast in every second silent round, because a machine's MAC address may have
+        // changed.
         let by_broadcast = self.silent % 2 == 1;
         self.known
             .iter()

@@ -20,15 +20,16 @@ impl KernelError {
     }
 }
 
-/// The sending side of the channel. All clones keep one order of reports.
+/// Sends the guard's reports to the daemon. All clones share one queue, so the reports stay in
+/// order.
 #[derive(Clone)]
 pub(super) struct Reporter(pub(super) Rc<Channel>);
 
 impl Reporter {
     /// Adds a report to those that [`send`](Self::send) sends.
     pub(super) fn add(&self, report: &Report) {
-        // This fails if the daemon is dead, or hangs and has left too many reports unread. The
-        // deadlines of its holds cover both cases.
+        // This fails if the daemon is dead, or hangs and has left too many reports unread. In both
+        // cases its holds expire, so the error needs no handling.
         let _ = self.0.add(report);
     }
 
@@ -53,7 +54,8 @@ impl Reporter {
     /// Reports whether the kernel has refused the rules for a `purpose`.
     pub(super) fn rejected(&self, part: Part, purpose: &str, error: Option<io::Error>) {
         let reason = error.map(|error| match error.kind() {
-            // The guard has `CAP_NET_ADMIN`, or it would not have started.
+            // `EPERM` can't mean a missing `CAP_NET_ADMIN`, because the guard would not have
+            // started without it.
             io::ErrorKind::PermissionDenied => format!("the rules for {purpose}: it lets no rule change a packet in a user namespace, such as an unprivileged container"),
             _ => format!("the rules for {purpose}: {error}"),
         });
@@ -74,7 +76,8 @@ impl Reporter {
         self.send();
     }
 
-    /// Waits for the kernel. Meanwhile the daemon gets reports that the guard works.
+    /// Awaits a request to the kernel. Meanwhile it sends heartbeats, so that the daemon doesn't
+    /// take the guard for hung.
     pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -88,7 +91,8 @@ impl Reporter {
     }
 }
 
-/// What follows the first of this many addresses in a text.
+/// The text " and N more" for a message that names only the first of `count` addresses. Empty for a
+/// single one.
 pub(super) fn and_more(count: usize) -> String {
     if count > 1 {
         format!(" and {} more", count - 1)

@@ -17,13 +17,14 @@ use crate::guard::source_routing;
 use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 
-/// How often the kernel's tables are read. The guard doesn't follow reports of routes: a routing
-/// daemon causes too many.
+/// How often the kernel's routing and neighbour tables are read. The guard polls instead of
+/// following route events, because a routing daemon causes too many.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The shortest time between two reads.
+/// The shortest time between two reads of the kernel's routing tables.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The result of the last read, and the next one.
+/// The gateways and neighbours from the last read of the kernel's tables, and the schedule of the
+/// next read.
 pub(super) struct Routing {
     reporter: Reporter,
     table_numbers: Range<u32>,
@@ -32,7 +33,7 @@ pub(super) struct Routing {
     is_outdated: bool,
     running: Option<JoinHandle<io::Result<Survey>>>,
     survey: Survey,
-    /// A read has ended.
+    /// At least one read of the kernel's tables has finished.
     has_result: bool,
     /// The last read or change has failed, and the guard has reported that.
     has_failed: bool,
@@ -77,13 +78,14 @@ impl Routing {
         })
     }
 
-    /// Starts to read the tables and to correct the rules. The loop goes on meanwhile.
+    /// Starts a task that reads the kernel's tables and corrects the source routing, if that is
+    /// due. The guard's loop continues meanwhile.
     pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
         if self.deadline().is_some_and(|at| now() >= at) {
             self.read_at = now();
             self.is_outdated = false;
-            // The answers of a VIP with a route leave as those of the node do, and never through
-            // the tunnel.
+            // The tunnel needs no source routing: replies from a routed VIP follow the node's
+            // normal routes, and never go through the tunnel.
             let networks = interfaces
                 .all
                 .iter()
@@ -98,7 +100,8 @@ impl Routing {
         }
     }
 
-    /// Waits for the end of the read; forever if there is none.
+    /// Waits for the running read of the kernel's tables, and stores its result. Never returns if
+    /// none is running.
     pub(super) async fn await_result(&mut self) {
         let result = super::task_result(&mut self.running).await;
         self.has_result = true;
@@ -118,13 +121,13 @@ impl Routing {
         }
     }
 
-    /// Removes the rules and their tables.
+    /// Removes the source routing rules and their routing tables, when the guard ends.
     pub(super) async fn finish(&mut self, kernel: Kernel) {
         if self.running.is_some() {
             self.await_result().await;
         }
         if self.survey.has_rules {
-            // If this fails, the next guard removes them.
+            // If this fails, the next guard removes the rules.
             let _ = survey(kernel, Vec::new(), self.table_numbers.clone()).await;
         }
     }
@@ -152,8 +155,8 @@ impl Routing {
     }
 }
 
-/// Reads the tables and corrects the rules. `vips` has the index of each interface with the
-/// addresses of its VIPs.
+/// Reads the kernel's tables, and adds and removes source routing entries as needed. `vips` has the
+/// index of each interface with the addresses of its VIPs.
 async fn survey(
     kernel: Kernel,
     vips: Vec<(u32, Vec<IpAddr>)>,
@@ -178,7 +181,8 @@ async fn survey(
     present
         .difference(&needed)
         .for_each(|entry| batch.remove_source_routing(*entry));
-    // The tables of the source routing have gateways that the main table has on another interface.
+    // Also count the gateways in the source routing tables: the main table lists those only on
+    // another interface of the same subnet.
     let copied = needed.iter().filter_map(|entry| match entry {
         source_routing::Entry::Route {
             path: source_routing::Path::Gateway(interface, gateway),

@@ -19,29 +19,32 @@ use chinthe_core::guard::{Part, Report, Shares, VipReport};
 use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_core::{Time, VipId};
 
-/// A check fails after this many rounds without a reply.
+/// The check whether packets that are passed on reach a peer fails after this many rounds without a
+/// reply.
 const MISSES: u32 = 4;
-/// Each round sends this many datagrams. At a packet loss of 20 % a check then fails in one of ten
-/// million rounds.
+/// How many test datagrams each round sends to the peer. At a packet loss of 20 % a check then
+/// fails in one of ten million rounds.
 const DATAGRAMS: usize = 4;
-/// The pauses between the steps of a round.
+/// The pause between the steps of a check's round: sending, dumping the replies, and reading them.
 const STEP: Duration = Duration::from_millis(50);
 
-/// The shares and the checks of all VIPs. No method waits for the kernel.
+/// Installs the rules that spread each VIP's clients over the nodes, and checks that packets passed
+/// to a peer arrive. No method waits for the kernel.
 pub(super) struct Spreading {
     ports: Vec<SpreadPorts>,
     rule_lifetime: Duration,
     checks: BTreeMap<VipId, Check>,
-    /// All nodes serve a VIP, and the daemon has sent no shares yet. Meanwhile the rules of an
-    /// earlier guard stay.
+    /// A VIP has `active = "all"`, and the daemon has sent no shares yet. Until it does, the rules
+    /// of an earlier guard stay.
     awaits_shares: bool,
-    /// The content of the rules.
+    /// What the installed nftables table contains, so that it is replaced only after a change.
     installed: Vec<SpreadVip>,
     step: Step,
     step_at: Time,
 }
 
-/// What is next in a round.
+/// The next step in a round of the check: send the test datagrams, request the sets of answered
+/// addresses, or read them.
 enum Step {
     Send,
     Dump,
@@ -92,8 +95,9 @@ impl Spreading {
         (!self.installed.is_empty()).then_some(self.step_at)
     }
 
-    /// Adapts the rules to the shares and the interfaces, and takes the next step of the round.
-    /// `drops_copies`: the host's firewall drops the packets that this node passes on in a ring.
+    /// Adapts the spreading rules to the shares and the interfaces, and takes the next step of the
+    /// check. `drops_copies` says that the host's firewall drops the packets that this node passes
+    /// on in a ring.
     pub(super) fn maintain(
         &mut self,
         drops_copies: bool,
@@ -104,8 +108,9 @@ impl Spreading {
         if self.awaits_shares {
             return;
         }
-        // The check doesn't pass the firewall. Without replies, an old holder resets the
-        // connections that would hang.
+        // The test datagrams bypass the host's firewall, so they would succeed although real
+        // packets are dropped. Leave such VIPs out, so that the check fails and an old holder
+        // resets the connections that would otherwise hang.
         let vips = interfaces
             .vips
             .iter()
@@ -134,7 +139,8 @@ impl Spreading {
                 );
                 STEP
             }
-            // The kernel answers in the order of the requests.
+            // The IPv6 dump was requested last, and the kernel answers in order. So when it has
+            // arrived, both have.
             Step::Read([ipv4, ipv6]) => match ipv6.take() {
                 None => STEP,
                 Some(last) => {
@@ -178,14 +184,15 @@ impl Spreading {
                 .then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
-            // The new table has forgotten the replies.
+            // Discard the running round, because the new table has lost the replies that the old
+            // one had recorded.
             for check in self.checks.values_mut() {
                 check.sent_from.clear();
             }
         }
     }
 
-    /// Sends the datagrams of a round, and returns whether there were any. VIPs with the same
+    /// Sends the test datagrams of a round, and returns whether there were any. VIPs with the same
     /// interface and peer share one check for each IP version.
     fn send_checks(&mut self, vips: &[&AttachedVip], interfaces: &Interfaces) -> bool {
         let mut sources = BTreeMap::new();
@@ -205,7 +212,7 @@ impl Spreading {
                     .entry((vip.interface, peer, address.is_ipv4()))
                     .or_insert_with(|| {
                         for _ in 0..DATAGRAMS {
-                            // A datagram that can't be sent has no answer either.
+                            // A send error is ignored, and looks like a missing reply.
                             let _ = open.neighbours.send_spread_check(*address, peer);
                         }
                         *address
@@ -218,7 +225,8 @@ impl Spreading {
 }
 
 impl Check {
-    /// Returns the result if it has changed. `reached` has the addresses that got a reply.
+    /// Ends a round of the check. Returns whether the peer is reached, if that has changed.
+    /// `reached` has the addresses that got a reply.
     fn end_round(&mut self, reached: &BTreeSet<&[u8]>) -> Option<bool> {
         let sources = std::mem::take(&mut self.sent_from).into_iter();
         let is_answered = sources

@@ -107,7 +107,7 @@ async fn receive_config(
 ) -> io::Result<Option<(GuardConfig, Option<OwnedFd>)>> {
     loop {
         match channel.get_mut().receive()? {
-            // This order has a packet of its own.
+            // `Start` is always alone in its packet, so no other order is lost here.
             Received::Messages(mut orders, attached) => match orders.pop() {
                 Some(Order::Start(config)) => return Ok(Some((config, attached))),
                 _ => return Err(io::Error::other("the first order is not `Start`")),

@@ -11,7 +11,8 @@ use crate::guard::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_core::guard::Part;
 
-/// One table for each part. No method waits for the kernel, except [`remove`](Self::remove).
+/// The guard's nftables tables other than those of the fence and the ring, one for each `Part`. No
+/// method waits for the kernel, except [`remove`](Self::remove).
 pub(super) struct Tables {
     instance: TableName,
     reporter: Reporter,
@@ -22,12 +23,13 @@ pub(super) struct Tables {
 }
 
 struct Table {
-    /// `None` if the table must not exist.
+    /// The batch that installs the table. `None` if the table must not exist.
     content: Option<Batch>,
     installation: Option<PendingReply>,
 }
 
-/// The family, the end of the name, and what an error message calls the rules.
+/// For the table of a part: its family, the suffix of its name, and what an error message calls its
+/// rules.
 fn describe(part: Part) -> (Family, &'static str, &'static str) {
     match part {
         Part::SharedPorts | Part::Routes => (Family::Inet, "ports", "shared ports"),
@@ -55,7 +57,8 @@ impl Tables {
         self.instance.with_suffix(describe(part).1)
     }
 
-    /// Installs a table if it has changed. `None` removes it, also one of an earlier guard.
+    /// Installs the table of a part if its content has changed. `None` removes the table, even one
+    /// that an earlier guard has left.
     pub(super) fn set(&mut self, part: Part, content: Option<Batch>) {
         if self
             .by_part
@@ -74,8 +77,8 @@ impl Tables {
                 continue;
             };
             table.installation = None;
-            // Most hosts don't need the rules for own packets, and a kernel without `nf_tables` has
-            // no fence either.
+            // On a kernel without `nf_tables`, don't report the table for the nodes' own messages.
+            // Most hosts don't need it, and the missing fence is reported already.
             if table.content.is_some() && (*part != Part::OwnPackets || self.changes.is_some()) {
                 self.reporter
                     .rejected(*part, describe(*part).2, reply.err());

@@ -24,35 +24,36 @@ use chinthe_core::guard::{Part, Report};
 
 /// The pause after the kernel has refused a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The priority of the chains: before those of firewalls.
+/// The priority of the tunnel's nftables chains. They run before those of firewalls.
 const PRIORITY: i32 = -320;
-/// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4.
-/// Each IPv6 header takes 20 more.
+/// The TCP MSS for a 1500-byte packet in the tunnel, if both the inner and the outer IP header are
+/// IPv4. Each IPv6 header takes 20 bytes more.
 const SEGMENT_SIZE: u16 = 1410;
 /// The types of `ICMPv6` that the guard's probes need: echo reply (RFC 4443), neighbour
 /// solicitation and advertisement (RFC 4861).
 const PROBE_TYPES: [u8; 3] = [129, 135, 136];
-/// The addresses from here on are link-local or multicast.
+/// All IPv6 addresses from this one on are link-local or multicast.
 const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 
-/// The tunnel, if a VIP needs it.
+/// Maintains the VXLAN tunnel between the nodes. It exists only if a VIP has `announce = "route"`.
 pub(super) struct Tunnel {
     reporter: Reporter,
     /// The socket for the spare table, which protects the tunnel during a reload of the firewall.
     spare_owner: Option<Arc<OwnedFd>>,
-    /// The addresses of the VIPs with a route.
+    /// The addresses of the VIPs with `announce = "route"`.
     vips: Vec<IpAddr>,
-    /// The other nodes. `None` until the daemon has sent them. Meanwhile those of an earlier guard
-    /// stay.
+    /// The addresses of the other nodes. `None` until the daemon has sent them; until then the
+    /// peers of an earlier guard stay in the kernel.
     peers: Option<BTreeSet<IpAddr>>,
-    /// The number of the interface, and the peers that it has.
+    /// The index of the tunnel interface, and the peers that were added to it.
     installed: (u32, BTreeSet<IpAddr>),
-    /// When the kernel is asked again, after it has refused something.
+    /// When to try again after the kernel has refused a change of the tunnel.
     pub(super) retry_at: Option<Time>,
 }
 
 impl Tunnel {
-    /// Adds the interface if it is missing, or removes one that the configuration no longer needs.
+    /// Creates the tunnel interface if it is needed and missing, or removes one that the
+    /// configuration no longer needs.
     pub(super) async fn open(
         config: &GuardConfig,
         kernel: &Kernel,
@@ -87,7 +88,8 @@ impl Tunnel {
         } else if tunnel.vips.is_empty() && is_own && !config.former_addresses.is_empty() {
             tunnel::remove(&mut batch);
         }
-        // An interface that stays keeps its rules.
+        // Remove the tunnel's firewall rules only if its interface is gone or is being removed. An
+        // interface that stays still needs their protection.
         if tunnel.vips.is_empty() && (link.is_none() || !batch.is_empty()) {
             tunnel.set_rules(None, tables);
         }
@@ -111,7 +113,8 @@ impl Tunnel {
         }
     }
 
-    /// Repairs the interface, and adapts its peers. Returns whether the interface has changed.
+    /// Recreates the tunnel interface or brings it up if necessary, and updates its peers. Returns
+    /// whether the interface has changed.
     pub(super) async fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables) -> bool {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
@@ -124,7 +127,8 @@ impl Tunnel {
             .and_then(|interface| interface.open.as_ref())
             .map(|open| &open.link);
         let mut batch = Batch::default();
-        // The node's address may have changed, too.
+        // Recreate the interface if it is missing or has another MAC address. The MAC address is
+        // derived from the node's address, which may have changed.
         let Some(link) = link.filter(|link| link.mac == tunnel_mac(interfaces.node)) else {
             self.replace(interfaces.node, tables, &mut batch);
             return self.apply(batch, &interfaces.kernel).await;
@@ -168,7 +172,8 @@ impl Tunnel {
         tunnel::start(batch);
     }
 
-    /// Writes the table and its spare table for the node's address, or removes them.
+    /// Writes the tunnel's nftables table and its spare table for the node's address. `None`
+    /// removes both.
     fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
         let content = |name: &TableName| node.map(|node| table(name, node, &peers, &self.vips));
@@ -177,12 +182,14 @@ impl Tunnel {
         if let Some(owner) = self.spare_owner.clone() {
             let removal = || nf_tables::Batch::removal(Family::Inet, &name.spare());
             let spare = content(&name.spare()).unwrap_or_else(removal).encode();
-            // The tunnel works without it, and an old kernel refuses it.
+            // Ignore the result: old kernels refuse the spare table, and the tunnel works without
+            // it.
             tables.requests.run(move |_| request(&owner, &spare));
         }
     }
 
-    /// Returns whether the kernel has accepted the changes.
+    /// Applies changes to the tunnel, and schedules a retry if the kernel refuses one. Returns
+    /// whether it has accepted all.
     async fn apply(&mut self, batch: Batch, kernel: &Kernel) -> bool {
         let refused = self
             .reporter
@@ -201,9 +208,10 @@ impl Tunnel {
     }
 }
 
-/// Admits only packets from a peer to this node's own address, with a packet for a VIP inside. A
-/// stranger can forge a peer's address, and often reaches the VIP but not the node. Also asks
-/// clients for segments that fit the tunnel.
+/// Builds the tunnel's nftables table. It admits only VXLAN packets from a peer to this node's own
+/// address, with a packet for a VIP inside. The destination matters because a stranger can forge a
+/// peer's address, but often reaches only the VIP. The table also clamps the MSS, so that clients'
+/// segments fit the tunnel.
 fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
     let mut batch = nf_tables::Batch::rewrite(
         Family::Inet,
@@ -277,7 +285,8 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
                 .accept(),
         );
     }
-    // Also beacons: the fence needs them to leave, but their source is not the address of a node.
+    // Drop everything else, beacons included. The fence needs those to leave through the tunnel,
+    // but they must not arrive, because their source is not a node's address.
     batch.add_rule("inner", &Rule::new().drop());
     batch
 }
