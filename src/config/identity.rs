@@ -205,10 +205,7 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
         .vips
         .iter()
         .filter(|vip| vip.priority.on(name) != Some(&255));
-    let vips: Vec<IpAddr> = vips
-        .flat_map(|vip| &vip.addresses)
-        .map(|address| address.ip)
-        .collect();
+    let vips: Vec<IpAddr> = vips.flat_map(crate::Vip::ips).collect();
     let is_own = |address: &IpAddr| !vips.contains(address);
     let source_towards = |ip| {
         host.source_towards(SocketAddr::new(ip, PEER_PORT))
@@ -224,8 +221,8 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
         seeds.is_empty() && !config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     // A node with virtual IPs waits for its network: it would take them without contact to the
     // others.
-    let can_start_anyway = has_only_names
-        && (config.vips.is_empty() || config.cluster.witness.iter().any(|witness| witness == name));
+    let can_start_anyway =
+        has_only_names && (config.vips.is_empty() || config.cluster.is_witness(name));
     local_seed
         .or_else(|| seeds.iter().chain(&vips).find_map(|ip| source_towards(*ip)))
         .or_else(|| {

@@ -9,7 +9,7 @@
 //! [`PerNode`]. A new option needs a row in `options`, and a field with its value in the file of
 //! its table: `vips`, `services`, …
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -159,6 +159,24 @@ pub struct Config {
 }
 
 impl Config {
+    /// The addresses of all VIPs.
+    pub fn vip_addresses(&self) -> Vec<IpAddr> {
+        self.vips.iter().flat_map(Vip::ips).collect()
+    }
+
+    /// The names of the interfaces that have VIPs on the node `node`.
+    pub fn vip_interfaces(&self, node: &str) -> BTreeSet<String> {
+        let interfaces = self.vips.iter().filter_map(|vip| vip.interface.on(node));
+        interfaces.cloned().collect()
+    }
+
+    /// The services with `forward = "kernel"`.
+    pub fn forwarded_services(&self) -> impl Iterator<Item = &Service> {
+        self.services
+            .iter()
+            .filter(|service| service.forward == Forward::Kernel)
+    }
+
     /// The client certificates of all checks.
     pub fn client_certificates(&mut self) -> impl Iterator<Item = &mut ClientCertificate> {
         let of_checks = self
@@ -206,6 +224,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Whether `cluster.witness` lists the node `name`.
+    pub fn is_witness(&self, name: &str) -> bool {
+        self.witness.iter().any(|witness| witness == name)
+    }
+
     /// The addresses in `nodes`, and the addresses or names in `seeds`.
     pub fn hosts(&self) -> impl Iterator<Item = String> {
         self.nodes

@@ -125,11 +125,8 @@ pub(super) fn share_ports<'s>(
 /// The VIPs' addresses that `listen` includes. That of a backend is left out, because connections
 /// would go in a circle.
 fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPort> {
-    let addresses = vips
-        .iter()
-        .flat_map(|vip| &vip.addresses)
-        .map(|address| address.ip);
-    addresses
+    vips.iter()
+        .flat_map(Vip::ips)
         .filter(|ip| includes(listen.ip(), *ip))
         .map(|ip| SocketAddr::new(ip, listen.port()))
         .filter(|address| {

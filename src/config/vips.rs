@@ -72,6 +72,11 @@ pub struct Vip {
 }
 
 impl Vip {
+    /// The VIP's addresses, without their prefix lengths.
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().map(|address| address.ip)
+    }
+
     /// The name of the VIP whose election decides where this one is: its own, or that of its
     /// group's leader.
     pub fn elected_as(&self) -> &str {
@@ -80,9 +85,7 @@ impl Vip {
 
     /// Whether a listener at this address gets clients of the VIP.
     pub(super) fn is_served_at(&self, listen: IpAddr) -> bool {
-        self.addresses
-            .iter()
-            .any(|address| includes(listen, address.ip))
+        self.ips().any(|ip| includes(listen, ip))
     }
 
     /// Whether any node has the priority of the address owner.
@@ -108,7 +111,7 @@ impl Vip {
         VipSettings {
             id: self.id,
             name: self.name.clone(),
-            addresses: self.addresses.iter().map(|address| address.ip).collect(),
+            addresses: self.ips().collect(),
             base_priority: self.priority.value_on(node),
             advertisement_interval: self.advertisement_interval,
             preempt_policy: PreemptPolicy {

@@ -4,17 +4,14 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{Case, Finding, backends, commands_hint};
-use chinthe_config::{Failure, Forward, Service};
+use chinthe_config::{Failure, Service};
 use chinthe_privileged::forwarding::{
     Admission, ForwardFirewall, Manager, Obstruction, missing_for,
 };
 use chinthe_report::status::Problem;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let services = case.config.services.iter();
-    let forwarded: Vec<_> = services
-        .filter(|service| service.forward == Forward::Kernel)
-        .collect();
+    let forwarded: Vec<_> = case.config.forwarded_services().collect();
     if forwarded.is_empty() {
         return Vec::new();
     }

@@ -215,7 +215,7 @@ impl Case {
         self.config
             .vips
             .iter()
-            .flat_map(|vip| vip.addresses.iter().map(move |address| (vip, address.ip)))
+            .flat_map(|vip| vip.ips().map(move |ip| (vip, ip)))
     }
 }
 

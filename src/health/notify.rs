@@ -71,12 +71,7 @@ impl StateChange {
     }
 
     fn environment(&self) -> [(&'static str, String); 8] {
-        let addresses: Vec<String> = self
-            .vip
-            .addresses
-            .iter()
-            .map(|address| address.ip.to_string())
-            .collect();
+        let addresses: Vec<String> = self.vip.ips().map(|ip| ip.to_string()).collect();
         [
             ("CHINTHE_NODE", self.node.clone()),
             ("CHINTHE_VIP", self.vip.name.clone()),

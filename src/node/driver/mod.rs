@@ -34,11 +34,11 @@ use crate::cluster::adoption::Adoption;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
+use crate::setup::Node;
 use crate::setup::listeners::Opened;
 use crate::setup::settings::core_settings;
 use crate::setup::validation::Valid;
 use crate::setup::voters::RunningVoters;
-use crate::setup::{Node, vip_addresses};
 use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
@@ -187,7 +187,7 @@ impl Driver {
         // End the connections through the VIPs. Their drain time is over, or their packets now
         // reach another node.
         self.services
-            .abandon_connections(&vip_addresses(&self.node.config));
+            .abandon_connections(&self.node.config.vip_addresses());
         // Stop counting the connections that the kernel forwards: other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
         End::Stopped(
@@ -914,8 +914,8 @@ impl Driver {
         report.incidents.retain(core);
         self.health.reload(&node.config, core);
 
-        let mut removed = vip_addresses(&before);
-        let addresses = vip_addresses(&node.config);
+        let mut removed = before.vip_addresses();
+        let addresses = node.config.vip_addresses();
         removed.retain(|address| !addresses.contains(address));
         if !removed.is_empty() {
             services.abandon_connections(&removed);

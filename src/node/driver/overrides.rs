@@ -101,13 +101,7 @@ fn check_holder(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRe
             node: holder.into(),
         },
     )?;
-    if node
-        .config
-        .cluster
-        .witness
-        .iter()
-        .any(|witness| witness == holder)
-    {
+    if node.config.cluster.is_witness(holder) {
         return Err(OverrideRefused::UnknownTarget(format!(
             "`{holder}` is a witness: it can't hold a VIP"
         )));

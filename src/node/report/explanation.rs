@@ -107,18 +107,10 @@ impl Explainer<'_> {
                 advertised: *member.advertised(vip.id)?,
                 // A witness doesn't have the priorities and checks of the others.
                 is_comparable: config::hex(&member.advertisement().config) == self.digest
-                    && !self.is_witness(&self.identity.name),
+                    && !self.config.cluster.is_witness(&self.identity.name),
             })
         });
         own.into_iter().chain(others).collect()
-    }
-
-    pub(super) fn is_witness(&self, name: &str) -> bool {
-        self.config
-            .cluster
-            .witness
-            .iter()
-            .any(|witness| witness == name)
     }
 
     /// Whether the node `id` uses a majority quorum but is missing from its own list of voters.
@@ -153,7 +145,7 @@ impl Explainer<'_> {
         let tracks = vip
             .track
             .iter()
-            .filter(|_| view.is_comparable && !self.is_witness(view.name));
+            .filter(|_| view.is_comparable && !self.config.cluster.is_witness(view.name));
         let evaluate = |track: &'a Track| {
             let result = self.result(track.what, view.id).unwrap_or_default();
             (
@@ -195,7 +187,7 @@ impl Explainer<'_> {
 
         let base_priority = if !view.is_comparable {
             view.priority()
-        } else if self.is_witness(view.name) {
+        } else if self.config.cluster.is_witness(view.name) {
             1
         } else {
             vip.priority.value_on(view.name)
@@ -239,7 +231,7 @@ impl Explainer<'_> {
             MemberState::Left => "it has left the cluster".to_owned(),
             MemberState::Dead => format!("it is dead since {last_seen:.0}"),
             MemberState::Suspect => format!("it is silent since {last_seen:.0}"),
-            MemberState::Alive if self.is_witness(view.name) => {
+            MemberState::Alive if self.config.cluster.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
             }
             MemberState::Alive if self.is_unlisted(view.id) => {

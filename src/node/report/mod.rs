@@ -15,7 +15,7 @@ mod throttle;
 mod traffic;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -214,13 +214,9 @@ impl Reporter {
     /// Counts a VIP's gratuitous ARP and neighbour advertisements in the metrics. `failed` is the
     /// number of IPv4 and of IPv6 addresses that could not be announced.
     pub(crate) fn count_announcement(&self, vip: &Vip, failed: [u32; 2]) {
-        let addresses = &vip.addresses;
-        let ipv6 = addresses
-            .iter()
-            .filter(|address| address.ip.is_ipv6())
-            .count();
+        let ipv6 = vip.ips().filter(IpAddr::is_ipv6).count();
         for (kind, all, failed) in [
-            ("garp", addresses.len() - ipv6, failed[0]),
+            ("garp", vip.addresses.len() - ipv6, failed[0]),
             ("na", ipv6, failed[1]),
         ] {
             let name = &vip.name;

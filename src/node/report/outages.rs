@@ -19,8 +19,8 @@ pub(super) fn of_service(
         return None;
     }
     let listens_at = |vip: &&config::Vip| {
-        let mut addresses = vip.addresses.iter();
-        addresses.any(|address| addresses_at(address.ip, &service.listen).next().is_some())
+        vip.ips()
+            .any(|ip| addresses_at(ip, &service.listen).next().is_some())
     };
     let used: BTreeSet<_> = config
         .vips

@@ -135,7 +135,7 @@ impl Snapshot {
         Summary {
             cluster: self.node.config.cluster.name.clone(),
             node: node.clone(),
-            is_witness: self.explainer().is_witness(node),
+            is_witness: self.node.config.cluster.is_witness(node),
             admin: self.core.overrides().node(node, self.now),
             conditions: self.conditions(),
             vips: vips
@@ -309,7 +309,7 @@ impl Snapshot {
             version: telemetry::VERSION.into(),
             config: self.node.digest.clone(),
             own: true,
-            witness: self.explainer().is_witness(&identity.name),
+            witness: self.node.config.cluster.is_witness(&identity.name),
             admin: Some(core.overrides().node(&identity.name, now)),
             secret_ids: self.secret_ids.clone(),
             last_seen: None,
@@ -323,7 +323,7 @@ impl Snapshot {
                 version: member.advertisement().version.clone(),
                 config: config::hex(&member.advertisement().config),
                 own: false,
-                witness: self.explainer().is_witness(member.name()),
+                witness: self.node.config.cluster.is_witness(member.name()),
                 admin: Some(core.overrides().node(member.name(), now)),
                 secret_ids: self
                     .cluster

@@ -9,10 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use crate::setup::vip_addresses;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{Config, Failure, Forward, Service};
+use chinthe_config::{Config, Failure, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
@@ -111,11 +110,7 @@ impl Forwarding {
     }
 
     fn add_frontends(&mut self, core: &Core, config: &Config, node: &str) {
-        let services: Vec<&Service> = config
-            .services
-            .iter()
-            .filter(|service| service.forward == Forward::Kernel)
-            .collect();
+        let services: Vec<&Service> = config.forwarded_services().collect();
         self.on_nodes.clear();
         let obstructed = std::mem::take(&mut self.obstructions);
         if services.is_empty() {
@@ -131,14 +126,9 @@ impl Forwarding {
                 .nodes
                 .values()
                 .copied()
-                .chain(vip_addresses(config)),
+                .chain(config.vip_addresses()),
         );
-        self.desired.interfaces = config
-            .vips
-            .iter()
-            .filter_map(|vip| vip.interface.on(node))
-            .cloned()
-            .collect();
+        self.desired.interfaces = config.vip_interfaces(node);
         for service in services {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
@@ -242,11 +232,8 @@ impl Forwarding {
             .vips
             .iter()
             .filter(|vip| is_held(vip.id))
-            .flat_map(|vip| &vip.addresses);
-        let before = std::mem::replace(
-            &mut self.desired.held,
-            held.map(|address| address.ip).collect(),
-        );
+            .flat_map(chinthe_config::Vip::ips);
+        let before = std::mem::replace(&mut self.desired.held, held.collect());
         before != self.desired.held
     }
 
@@ -576,7 +563,8 @@ fn timeout(service: &Service) -> Option<Duration> {
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
 fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
-    vip_addresses(config)
+    config
+        .vip_addresses()
         .into_iter()
         .flat_map(|vip| chinthe_core::paths::addresses_at(vip, &service.listen))
         .collect()

@@ -84,9 +84,9 @@ impl Services {
     fn replan(&mut self, opened: Opened, core: &Core, node: &Node) {
         let services = &node.config.services;
         let is_forwarded = |listener: &Listener| {
-            services
-                .iter()
-                .any(|service| service.forward == Forward::Kernel && service.id == listener.service)
+            node.config
+                .forwarded_services()
+                .any(|service| service.id == listener.service)
         };
         let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
         let before = self.listeners.in_use();

@@ -293,8 +293,7 @@ fn try_routes(core: &Core, config: &Config) -> Host {
                 .vip(vip.id)
                 .is_some_and(|own| own.ring().next.is_some())
     };
-    let all = config.vips.iter().flat_map(|vip| &vip.addresses);
-    let vips = LazyCell::new(|| all.map(|address| address.ip).collect::<BTreeSet<_>>());
+    let vips = LazyCell::new(|| BTreeSet::from_iter(config.vip_addresses()));
     let services = LazyCell::new(|| {
         config
             .services
@@ -305,7 +304,7 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     let mut sources = BTreeMap::new();
     let mut default_routes = BTreeSet::new();
     for vip in config.vips.iter().filter(has_ring) {
-        let addresses: Vec<IpAddr> = vip.addresses.iter().map(|address| address.ip).collect();
+        let addresses: Vec<IpAddr> = vip.ips().collect();
         let checked = services
             .iter()
             .flat_map(|service| service.frontends(&addresses))

@@ -33,20 +33,6 @@ impl Node {
     }
 
     pub(crate) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
-        self.vip(id)
-            .into_iter()
-            .flat_map(|vip| &vip.addresses)
-            .map(|address| address.ip)
-            .collect()
+        self.vip(id).into_iter().flat_map(Vip::ips).collect()
     }
-}
-
-/// The addresses of all VIPs.
-pub(crate) fn vip_addresses(config: &Config) -> Vec<IpAddr> {
-    config
-        .vips
-        .iter()
-        .flat_map(|vip| &vip.addresses)
-        .map(|address| address.ip)
-        .collect()
 }

@@ -69,12 +69,7 @@ impl Running {
         let config = &node.config;
         let node = &node.identity.name;
         Self {
-            interfaces: config
-                .vips
-                .iter()
-                .filter_map(|vip| vip.interface.on(node))
-                .cloned()
-                .collect(),
+            interfaces: config.vip_interfaces(node),
             ports,
             lacks_forwarding: missing_for(config, node).is_some(),
             voters,

@@ -4,24 +4,17 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-use chinthe_config::{Config, Forward, interface_setting, interfaces};
+use chinthe_config::{Config, interface_setting, interfaces};
 
 use super::protocol::Missing;
 
 /// The sysctl that keeps this host from forwarding the services with `forward = "kernel"`, if there
 /// is one. `node` is this host's node name.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
-    let services = config
-        .services
-        .iter()
-        .filter(|service| service.forward == Forward::Kernel);
-    let interfaces = config
-        .vips
-        .iter()
-        .filter_map(|vip| vip.interface.on(node))
-        .cloned()
-        .collect();
-    missing_setting(&interfaces, services.flat_map(|service| &service.listen))
+    let listen = config
+        .forwarded_services()
+        .flat_map(|service| &service.listen);
+    missing_setting(&config.vip_interfaces(node), listen)
 }
 
 /// The first setting that keeps the kernel from forwarding. `interfaces` are those of the VIPs.

@@ -52,7 +52,6 @@ impl Scope {
 
     fn add(&mut self, config: &Config) {
         for vip in &config.vips {
-            let addresses = || vip.addresses.iter().map(|address| address.ip);
             for interface in vip
                 .interface
                 .default
@@ -61,10 +60,11 @@ impl Scope {
             {
                 self.0.insert(Named::Interface(interface.clone()));
                 self.0.extend(
-                    addresses().map(|address| Named::VipOnInterface(address, interface.clone())),
+                    vip.ips()
+                        .map(|address| Named::VipOnInterface(address, interface.clone())),
                 );
             }
-            self.0.extend(addresses().map(Named::Vip));
+            self.0.extend(vip.ips().map(Named::Vip));
             let subnets = vip
                 .addresses
                 .iter()
