@@ -1,9 +1,10 @@
 //! This node's name and address, from the configuration and the host.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use super::options::PEER_PORT;
 use super::{Config, Endpoint, Failure, is_name};
+use chinthe_wire::any_address;
 
 const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
 
@@ -47,11 +48,7 @@ pub trait Host {
 
     /// The source address for packets to `address`. Sends nothing.
     fn source_towards(&self, address: SocketAddr) -> Option<IpAddr> {
-        let any: IpAddr = match address {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
+        let socket = UdpSocket::bind((any_address(address.ip()), 0)).ok()?;
         // Connecting a datagram socket only looks up the route.
         socket.connect(address).ok()?;
         socket

@@ -172,12 +172,8 @@ fn advertised<'a>(
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
 fn send_and_connect(ip: IpAddr) -> bool {
     let address = SocketAddr::new(ip, DISCARD);
-    let any: IpAddr = if ip.is_ipv4() {
-        [0; 4].into()
-    } else {
-        [0; 16].into()
-    };
-    if let Ok(socket) = UdpSocket::bind((any, 0)) {
+
+    if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
         let _ = socket.send_to(&[], address);
     }
     match TcpStream::connect_timeout(&address, PATIENCE) {

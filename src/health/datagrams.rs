@@ -1,7 +1,7 @@
 //! Health checks by UDP.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::Interest;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::CheckFailure;
 use super::failure::{of_io_error, wrong_answer};
 use chinthe_config::{Expect, Expected, Step};
-use chinthe_wire::path_check;
+use chinthe_wire::{any_address, path_check};
 
 /// The longest part of an answer that is compared, in bytes.
 const LONGEST_ANSWER: usize = 4096;
@@ -89,17 +89,8 @@ pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result
     receive(&socket).await.map(drop).map_err(of_io_error)
 }
 
-/// The source address with which the kernel chooses one for packets to `address`.
-pub(super) fn any_address(address: SocketAddr) -> IpAddr {
-    if address.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    }
-}
-
 async fn connect(address: SocketAddr) -> Result<UdpSocket, CheckFailure> {
-    let socket = UdpSocket::bind((any_address(address), 0))
+    let socket = UdpSocket::bind((any_address(address.ip()), 0))
         .await
         .map_err(of_io_error)?;
     socket.connect(address).await.map_err(of_io_error)?;

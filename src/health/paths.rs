@@ -261,7 +261,9 @@ impl PathCheck {
             SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
         }
         if source != PathSource::Any || !self.backends.is_empty() {
-            let ip = source.address().unwrap_or(datagrams::any_address(address));
+            let ip = source
+                .address()
+                .unwrap_or(chinthe_wire::any_address(address.ip()));
             let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
             let first = if let PathSource::Own(own, _) = source {
                 own.port()
@@ -282,7 +284,7 @@ impl PathCheck {
         let source = self
             .source
             .address()
-            .unwrap_or(datagrams::any_address(self.address));
+            .unwrap_or(chinthe_wire::any_address(self.address.ip()));
         std::net::UdpSocket::bind((source, 0))
             .and_then(|socket| {
                 socket

@@ -26,7 +26,7 @@ pub(super) struct Probe<'c> {
 /// Whether this node has no source address for packets to `address`, for example because IPv6 is
 /// switched off.
 fn lacks_source(address: SocketAddr) -> bool {
-    let socket = std::net::UdpSocket::bind((datagrams::any_address(address), 0));
+    let socket = std::net::UdpSocket::bind((chinthe_wire::any_address(address.ip()), 0));
     socket.is_ok_and(|socket| socket.connect(address).is_err())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! There are no sockets and no clocks here, and no input makes a function panic.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub mod arp;
 mod ids;
@@ -73,6 +73,14 @@ pub fn random<const N: usize>() -> [u8; N] {
         getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
     debug_assert_eq!(length, N);
     bytes
+}
+
+/// The wildcard address of the same IP version as `address`: `0.0.0.0` or `::`.
+pub fn any_address(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
 }
 
 /// An address as in a packet.

@@ -14,7 +14,7 @@ use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_proxy::Proxy;
 use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem};
-use chinthe_wire::{path_check, spread_check};
+use chinthe_wire::{any_address, path_check, spread_check};
 
 /// How often the fill level of the conntrack table is read, and the routes for path checks are
 /// looked up.
@@ -340,12 +340,7 @@ fn try_routes(core: &Core, config: &Config) -> Host {
 
 /// The address that the kernel chooses for packets to `target`. `None` without a route.
 fn source_for(target: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(if target.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    })
-    .ok()?;
+    let socket = UdpSocket::bind((any_address(target), 0)).ok()?;
     socket.connect((target, spread_check::PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

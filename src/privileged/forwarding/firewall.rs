@@ -8,13 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
 use crate::netlink::{forward_rules, octets};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
+use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::paths::addresses_at;
 
 /// The bits of nftables' `ct state` (established, new), and those of `ct status` for SNAT and DNAT.
@@ -331,15 +332,8 @@ fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option
 
 /// The interface toward `destination`: the one that has the source address of its route.
 fn exit(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
-    let socket = UdpSocket::bind(if destination.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    })
-    .ok()?;
-    // Connecting a UDP socket only looks up the route and sends nothing, so any port will do.
-    socket.connect((destination, 9)).ok()?;
-    let source = socket.local_addr().ok()?.ip();
+    // The route lookup sends nothing, so any port will do.
+    let source = ThisHost.source_towards(SocketAddr::new(destination, 9))?;
     let has_source =
         |interface: &&Interface| interface.addresses.iter().any(|own| own.addr() == source);
     // If the source address is on `lo`, the real interface is unknown. That happens on a former

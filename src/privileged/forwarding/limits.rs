@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::launcher::scope::{Named, Scope};
-use crate::netlink::{Version, rule::FIRST_SOURCE_PORT};
+use crate::netlink::rule::FIRST_SOURCE_PORT;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::timing::SLOWEST;
 
@@ -61,7 +61,7 @@ fn has_backend(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool
 /// Whether `frontend` is at a configured VIP, and the scope contains `named(listen)`, where
 /// `listen` is `frontend` itself or the wildcard address with its port.
 fn has_at(scope: &Scope, frontend: SocketAddr, named: impl Fn(SocketAddr) -> Named) -> bool {
-    let any = SocketAddr::new(Version::of(frontend.ip()).any_address(), frontend.port());
+    let any = SocketAddr::new(chinthe_wire::any_address(frontend.ip()), frontend.port());
     scope.has(&Named::Vip(frontend.ip()))
         && [frontend, any].into_iter().any(|at| scope.has(&named(at)))
 }
