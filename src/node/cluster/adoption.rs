@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::setup::Node;
+use crate::setup::{Node, is_held_here};
 use chinthe_config::{Config, ErrorReport, Failure};
 use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
@@ -425,10 +425,6 @@ impl Adoption {
             .filter(|(vip, _)| vips.contains(vip))
             .map(|(_, router)| router)
     }
-}
-
-fn is_held_here(core: &Core, vip: VipId) -> bool {
-    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
 }
 
 fn refusal<T>(message: &str, hint: &str) -> Result<T, ErrorReport> {

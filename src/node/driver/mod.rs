@@ -21,7 +21,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::process::geteuid;
 use tokio::sync::oneshot;
 
@@ -34,23 +34,22 @@ use crate::cluster::adoption::Adoption;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
-use crate::setup::Node;
 use crate::setup::listeners::Opened;
 use crate::setup::settings::core_settings;
 use crate::setup::validation::Valid;
 use crate::setup::voters::RunningVoters;
+use crate::setup::{Node, is_held_here};
 use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{Round, Step};
 use chinthe_core::supervisor::Action;
-use chinthe_core::{
-    self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipId, VipState,
-};
+use chinthe_core::{self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Order, clock};
 use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::channel::poll_for;
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
@@ -204,14 +203,9 @@ impl Driver {
         let mut polled: Vec<_> = sockets
             .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
             .collect();
-        let left = deadline.since(clock::now());
-        let timeout = Timespec {
-            tv_sec: left.as_secs() as i64,
-            tv_nsec: left.subsec_nanos().into(),
-        };
         // A signal interrupts the wait. That does no harm: the loop reads everything after each
         // wait.
-        let _ = poll(&mut polled, Some(&timeout));
+        let _ = poll_for(&mut polled, deadline.since(clock::now()));
         let now = clock::now();
         if now >= deadline {
             self.report
@@ -774,18 +768,16 @@ impl Driver {
         if self.services.paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }
-        let is_held = |vip: &VipId| {
-            self.core
-                .vip(*vip)
-                .is_some_and(|vip| vip.hold_until().is_some())
-        };
+
         let probed = self
             .node
             .config
             .vips
             .iter()
             .filter(|vip| vip.probe == ProbeMethod::Arp);
-        let held = probed.map(|vip| vip.id).filter(is_held);
+        let held = probed
+            .map(|vip| vip.id)
+            .filter(|vip| is_held_here(&self.core, *vip));
         if let Some(vip) = self.report.incidents.next_probe(held, now) {
             self.guard
                 .order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));

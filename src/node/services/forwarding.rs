@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
+use crate::setup::is_held_here;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{Config, Failure, Service};
@@ -227,11 +228,10 @@ impl Forwarding {
         if !self.has_rules() {
             return false;
         }
-        let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config
             .vips
             .iter()
-            .filter(|vip| is_held(vip.id))
+            .filter(|vip| is_held_here(core, vip.id))
             .flat_map(chinthe_config::Vip::ips);
         let before = std::mem::replace(&mut self.desired.held, held.collect());
         before != self.desired.held

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use chinthe_config::{Config, Identity, Vip};
-use chinthe_core::VipId;
+use chinthe_core::{Core, VipId};
 
 /// This node and its running configuration.
 #[derive(Debug, Clone)]
@@ -35,4 +35,9 @@ impl Node {
     pub(crate) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
         self.vip(id).into_iter().flat_map(Vip::ips).collect()
     }
+}
+
+/// Whether this node holds a VIP and is not releasing it.
+pub(crate) fn is_held_here(core: &Core, vip: VipId) -> bool {
+    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::net::{Shutdown, shutdown};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use super::Purpose;
 use crate::setup::validation::Running;
 use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::clock;
-use chinthe_privileged::launcher::channel::{Channel, Received};
+use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 
 /// What a new daemon has to know about the old one before it reads the configuration.
@@ -166,12 +166,8 @@ impl Link {
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let timeout = Timespec {
-            tv_sec: left.as_secs() as i64,
-            tv_nsec: left.subsec_nanos().into(),
-        };
         // If a signal interrupts the poll, the caller's loop tries again.
-        let _ = poll(&mut [PollFd::new(&self.0, event)], Some(&timeout));
+        let _ = poll_for(&mut [PollFd::new(&self.0, event)], left);
         Ok(())
     }
 }

@@ -227,7 +227,7 @@ pub(crate) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<T>
 }
 
 /// Waits until a socket is ready, a signal arrives, or the time is over.
-pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
+pub fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
     match poll(sockets, Timespec::try_from(time).ok().as_ref()) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
         Err(error) => Err(error.into()),
