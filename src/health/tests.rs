@@ -267,7 +267,8 @@ async fn the_connect_and_the_answer_each_have_their_own_time() {
     let (listener, slow) = listener();
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        std::thread::park_timeout(SHORT * 2);
+        #[expect(clippy::disallowed_methods, reason = "the server is slow on purpose")]
+        std::thread::sleep(SHORT * 2);
         std::io::Write::write_all(&mut stream, b"+PONG\r\n").unwrap();
         stream
     });

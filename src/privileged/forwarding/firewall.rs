@@ -13,9 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::netlink::{forward_rules, octets};
+use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
-use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::paths::addresses_at;
 
 /// The bits of nftables' `ct state` (established, new), and those of `ct status` for SNAT and DNAT.

@@ -78,7 +78,8 @@ fn a_backend_that_pauses_for_longer_than_the_client_timeout_gets_the_whole_uploa
         client
     });
     wait_until(|| service.service_counters().bytes.received > 0);
-    std::thread::park_timeout(Duration::from_secs(3));
+    #[expect(clippy::disallowed_methods, reason = "the peer stalls on purpose")]
+    std::thread::sleep(Duration::from_secs(3));
     let mut received = Vec::new();
     server.read_to_end(&mut received).unwrap();
     assert_eq!(received.len(), SIZE);
@@ -108,7 +109,11 @@ fn a_byte_in_one_direction_restarts_both_timeouts() {
     for _ in 0..30 {
         client.write_all(b".").unwrap();
         server.read_exact(&mut [0]).unwrap();
-        std::thread::park_timeout(Duration::from_millis(100));
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the connection has to outlast its idle timeout"
+        )]
+        std::thread::sleep(Duration::from_millis(100));
     }
     server.write_all(b"done").unwrap();
     drop(server);

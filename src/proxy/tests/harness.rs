@@ -392,6 +392,7 @@ pub(super) fn wait_until(condition: impl Fn() -> bool) {
             Instant::now() < deadline,
             "the condition did not become true within {LONG:?}"
         );
-        std::thread::park_timeout(Duration::from_millis(1));
+        #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
+        std::thread::sleep(Duration::from_millis(1));
     }
 }

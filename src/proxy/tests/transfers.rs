@@ -120,7 +120,11 @@ fn transfer_in_both_directions(settings: config::Proxy) {
             let (small, rest) = rest.split_at(100_000);
             for piece in small.chunks(500) {
                 sender.write_all(piece).unwrap();
-                std::thread::park_timeout(Duration::from_micros(100));
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the pieces have to arrive separately"
+                )]
+                std::thread::sleep(Duration::from_micros(100));
             }
             sender.write_all(rest).unwrap();
             sender.shutdown(Shutdown::Write).unwrap();

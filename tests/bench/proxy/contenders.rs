@@ -255,13 +255,18 @@ impl Drop for Running {
         let Some(child) = &mut self.child else { return };
         // nginx ends its workers itself. chinthe stops at once on the second signal.
         let _ = kill_process(Pid::from_child(child), Signal::TERM);
-        std::thread::park_timeout(Duration::from_millis(20));
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "two signals without a pause would count as one"
+        )]
+        std::thread::sleep(Duration::from_millis(20));
         if matches!(child.try_wait(), Ok(None)) {
             let _ = kill_process(Pid::from_child(child), Signal::TERM);
         }
         let deadline = Instant::now() + Duration::from_secs(5);
         while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
-            std::thread::park_timeout(Duration::from_millis(5));
+            #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
+            std::thread::sleep(Duration::from_millis(5));
         }
         let _ = child.kill();
         let _ = child.wait();

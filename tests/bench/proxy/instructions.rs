@@ -263,7 +263,8 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
         .zip(&before)
         .any(|(now, before)| *now < before + 2)
     {
-        std::thread::park_timeout(Duration::from_millis(50));
+        #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
+        std::thread::sleep(Duration::from_millis(50));
     }
     println!("{address}");
     std::io::stdin().read_to_end(&mut Vec::new())?;

@@ -404,7 +404,11 @@ impl Connection {
     fn keep_using(&self, ends_at: &OnceLock<Instant>) -> io::Result<()> {
         while ends_at.get().is_none_or(|at| Instant::now() < *at) {
             self.exchange()?;
-            thread::park_timeout(REQUEST_INTERVAL);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this sets the rate of the requests"
+            )]
+            thread::sleep(REQUEST_INTERVAL);
         }
         self.exchange()
     }

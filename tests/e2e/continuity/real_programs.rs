@@ -119,7 +119,11 @@ impl Kind {
     fn keep_using(self, mut stream: TcpStream, is_over: &AtomicBool) -> io::Result<()> {
         while !is_over.load(Ordering::Relaxed) {
             self.advance(&mut stream)?;
-            thread::park_timeout(REQUEST_INTERVAL);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this sets the rate of the requests"
+            )]
+            thread::sleep(REQUEST_INTERVAL);
         }
         self.advance(&mut stream)
             .and_then(|()| self.advance(&mut stream))

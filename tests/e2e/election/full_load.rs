@@ -48,7 +48,8 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
         .collect::<io::Result<_>>()?;
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
-        std::thread::park_timeout(Duration::from_millis(100));
+        #[expect(clippy::disallowed_methods, reason = "the load runs for a fixed time")]
+        std::thread::sleep(Duration::from_millis(100));
     }
     ending.store(true, Ordering::SeqCst);
     for sink in sinks {

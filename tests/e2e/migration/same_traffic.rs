@@ -378,7 +378,8 @@ fn wait_until(condition: impl Fn() -> io::Result<bool>) -> io::Result<()> {
         if Instant::now() > deadline {
             return Err(ErrorKind::TimedOut.into());
         }
-        thread::park_timeout(Duration::from_millis(50));
+        #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
+        thread::sleep(Duration::from_millis(50));
     }
     Ok(())
 }

@@ -95,7 +95,11 @@ fn send_queries(
     meanwhile(&|share| {
         let end = began + Duration::from_secs(seconds).mul_f64(share);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            thread::park_timeout(left);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "a fault begins at a fixed time of the run"
+            )]
+            thread::sleep(left);
         }
     })?;
     let output = Output(reader.join().map_err(|_| "the reader has panicked")?);

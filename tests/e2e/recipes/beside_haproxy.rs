@@ -150,7 +150,11 @@ impl Database<'_> {
                         .spawn()?,
                 );
             }
-            thread::park_timeout(CLIENT_PAUSE);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this sets the rate of the clients"
+            )]
+            thread::sleep(CLIENT_PAUSE);
         }
         Err("no server has replaced the primary".into())
     }
@@ -207,7 +211,11 @@ impl Database<'_> {
                 .command("nft")
                 .arg(format!("table inet fault {{ {chain}; }}"))
                 .succeed()?;
-            thread::park_timeout(Duration::from_secs(1));
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the fault lasts for a fixed time"
+            )]
+            thread::sleep(Duration::from_secs(1));
             accept_packets(primary.machine())
         })?;
         work_through(&[&writer], "the primary restarts", || restart(&writer))?;

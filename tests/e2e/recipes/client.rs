@@ -86,7 +86,11 @@ impl Client {
                         lock(&requests)[number].result = Some((Instant::now(), result));
                     }
                 });
-                thread::park_timeout(INTERVAL);
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "this sets the rate of the requests"
+                )]
+                thread::sleep(INTERVAL);
             }
         });
         client.await_served()?;

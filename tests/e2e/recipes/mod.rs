@@ -187,7 +187,8 @@ fn wait_for<T>(
             Err(e) if Instant::now() > end => {
                 return Err(format!("waited {PATIENCE:?} for {what}: {e}").into());
             }
-            Err(_) => thread::park_timeout(POLL_INTERVAL),
+            #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }

@@ -413,7 +413,11 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
                         > started.elapsed().as_secs_f64() * f64::from(rate)
                         && !is_over.load(Ordering::Relaxed)
                     {
-                        thread::park_timeout(Duration::from_millis(1));
+                        #[expect(
+                            clippy::disallowed_methods,
+                            reason = "this limits the rate of the flood"
+                        )]
+                        thread::sleep(Duration::from_millis(1));
                     }
                     if is_over.load(Ordering::Relaxed) {
                         break;

@@ -177,7 +177,8 @@ impl Browser {
         let until = Instant::now() + duration;
         while Instant::now() < until {
             self.run("return true")?;
-            thread::park_timeout(Duration::from_millis(100));
+            #[expect(clippy::disallowed_methods, reason = "the page runs for a fixed time")]
+            thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }

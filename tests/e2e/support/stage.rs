@@ -194,7 +194,8 @@ fn serve(mut stream: TcpStream, behaviour: Behaviour) -> io::Result<()> {
     match behaviour {
         Behaviour::Unavailable => return stream.write_all(b"HTTP/1.0 503 Unavailable\r\n\r\n"),
         Behaviour::Hangs if !is_check => return io::copy(&mut stream, &mut io::sink()).map(drop),
-        Behaviour::Slow if !is_check => thread::park_timeout(Duration::from_millis(300)),
+        #[expect(clippy::disallowed_methods, reason = "the server is slow on purpose")]
+        Behaviour::Slow if !is_check => thread::sleep(Duration::from_millis(300)),
         Behaviour::ResetsAfterReply => SockRef::from(&stream).set_linger(Some(Duration::ZERO))?,
         _ => {}
     }

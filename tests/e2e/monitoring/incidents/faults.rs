@@ -70,7 +70,11 @@ pub(super) fn serve(it: &Recording<'_>, behaviour: Behaviour, habit: Habit) -> O
     while began.elapsed() < LONG_ENOUGH || clients < 20 {
         visit(it, habit)?;
         clients += 1;
-        thread::park_timeout(CLIENT_PAUSE);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "this sets the rate of the clients"
+        )]
+        thread::sleep(CLIENT_PAUSE);
     }
     Ok(())
 }
@@ -81,7 +85,11 @@ pub(super) fn fail_quiet(it: &Recording<'_>, behaviour: Behaviour, habit: Habit)
     let ha1 = lab.node("ha1")?;
     let series = "chinthe_service_silent{service=\"quiet\"}";
     Ok(lab.wait_for(series, 2 * PATIENCE, || {
-        thread::park_timeout(CLIENT_PAUSE);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "this sets the rate of the clients"
+        )]
+        thread::sleep(CLIENT_PAUSE);
         visit(it, habit).is_ok() && ha1.metric(series).is_ok_and(|silent| silent == Some(1.0))
     })?)
 }

@@ -158,7 +158,11 @@ impl<'a> Recording<'a> {
             steady.retain(|earlier| state(earlier).eq(state(&latest)));
             steady.push(latest);
             // Each backend gets clients in this time.
-            thread::park_timeout(Duration::from_millis(100));
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "each backend needs time to get clients"
+            )]
+            thread::sleep(Duration::from_millis(100));
         }
         steady.pop();
         steady.iter_mut().for_each(self.alter);
