@@ -270,7 +270,8 @@ impl Explainer<'_> {
             }
             Cause::Shutdown => "it is stopping".to_owned(),
             Cause::Group => "it can't hold another VIP of the same `group`".to_owned(),
-            // No node advertises these: they are only causes of transitions.
+            // These causes only explain transitions. No node advertises one of them as the reason
+            // why it can't hold a VIP.
             Cause::Ready
             | Cause::NoMajority
             | Cause::Conflict

@@ -72,7 +72,7 @@ impl Attempt {
         }
     }
 
-    /// The new daemon, if it waits for the state. Never blocks.
+    /// The new daemon, if it is ready and waits for the state. Never blocks.
     pub(crate) fn ready_daemon(
         &mut self,
         now: Time,

@@ -1425,7 +1425,7 @@ mod tests {
         for port in 1..=3 {
             cluster.event(21, open(connection(port, 11 + (port % 2) as u8)));
         }
-        // The client uses its port again.
+        // The client reuses its port for a new connection.
         cluster.event(21, open(connection(1, 11)));
         cluster.settle();
         let counts = |node: &Replica| -> Vec<(u64, u64)> {
@@ -1443,7 +1443,7 @@ mod tests {
     fn a_connection_is_reported_as_begun_once_and_a_backend_without_connections_is_forgotten() {
         let mut cluster = Cluster::new(&[21]);
         cluster.event(21, open(connection(1, 11)));
-        // The client uses its port again, for another backend.
+        // The client reuses its port, for another backend.
         cluster.event(21, open(connection(1, 12)));
         let node = cluster.node(21);
         assert_eq!(node.counts().len(), 2);

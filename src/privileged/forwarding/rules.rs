@@ -80,7 +80,8 @@ impl Rules {
     /// them. Returns whether the periodic check was due.
     pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
         let was_changed = self.take_foreign_change(desired);
-        // Before the first order, the name of the table and its content are unknown.
+        // Do nothing before the daemon's first order, because the table's name and content are
+        // still unknown.
         if desired.frontends.is_empty() {
             return false;
         }

@@ -35,7 +35,7 @@ const ADDRESS_PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Interface {
     /// The name in the configuration.
     pub(super) name: String,
-    /// The addresses of its VIPs.
+    /// The addresses of the VIPs on this interface.
     pub(super) vips: Vec<IpAddr>,
     /// `None` while there is no interface with this name.
     pub(super) open: Option<OpenInterface>,

@@ -132,7 +132,7 @@ impl Routing {
         }
     }
 
-    /// False until the tables have been read once.
+    /// Whether the kernel's routing tables have been read at least once.
     pub(super) fn is_known(&self) -> bool {
         self.has_result
     }
