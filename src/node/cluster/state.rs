@@ -253,22 +253,20 @@ impl ClusterState {
         }
     }
 
-    /// The connection counts of all other members that are alive or suspect, added up for each
-    /// service and backend.
-    pub(crate) fn connections(&self, core: &Core, now: Time) -> Connections {
-        let mut sums = Connections::new();
-        for (_, member) in core.members().alive_or_suspect(now) {
-            let published = self
-                .directory
-                .members
-                .get(member.name())
-                .map(|entry| connections::parse(&entry.values));
-            for (id, (open, total)) in published.unwrap_or_default() {
-                let sum = sums.entry(id).or_default();
-                *sum = (sum.0.saturating_add(open), sum.1.saturating_add(total));
-            }
-        }
-        sums
+    /// The connection counts of each other member that is alive or suspect, by its name.
+    pub(crate) fn connections<'a>(
+        &self,
+        core: &'a Core,
+        now: Time,
+    ) -> BTreeMap<&'a str, Connections> {
+        let published = core
+            .members()
+            .alive_or_suspect(now)
+            .filter_map(|(_, member)| {
+                let entry = self.directory.members.get(member.name())?;
+                Some((member.name(), connections::parse(&entry.values)))
+            });
+        published.collect()
     }
 
     /// The problems that the present members see, each with the member's name.

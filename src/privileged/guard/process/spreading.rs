@@ -39,6 +39,8 @@ pub(super) struct Spreading {
     awaits_shares: bool,
     /// What the installed nftables table contains, so that it is replaced only after a change.
     installed: Vec<SpreadVip>,
+    /// Shares or interfaces may have changed since the rules were last compared with them.
+    pub(super) is_outdated: bool,
     step: Step,
     step_at: Time,
 }
@@ -75,6 +77,7 @@ impl Spreading {
                 .collect(),
             awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
+            is_outdated: true,
             step: Step::Send,
             step_at: Time::ZERO,
         }
@@ -82,6 +85,7 @@ impl Spreading {
 
     pub(super) fn set_shares(&mut self, vip: VipId, shares: Shares) {
         self.awaits_shares = false;
+        self.is_outdated = true;
         if let Some(check) = self.checks.get_mut(&vip) {
             if shares.peer != check.shares.peer {
                 *check = Check::default();
@@ -105,9 +109,12 @@ impl Spreading {
         tables: &mut Tables,
         reporter: &Reporter,
     ) {
-        if self.awaits_shares {
+        // The guard calls this at each wake-up, and comparing the rules of hundreds of VIPs is costly.
+        let is_idle = !self.is_outdated && self.deadline().is_some_and(|at| now() < at);
+        if self.awaits_shares || is_idle {
             return;
         }
+        self.is_outdated = false;
         // The test datagrams bypass the host's firewall, so they would succeed although real
         // packets are dropped. Leave such VIPs out, so that the check fails and an old holder
         // resets the connections that would otherwise hang.
