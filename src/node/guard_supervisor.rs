@@ -27,48 +27,52 @@ use chinthe_report::telemetry::{Event, Metrics};
 use chinthe_wire::seal::{Channel, Keyring, Sealer};
 use chinthe_wire::{member_id, random};
 
-/// How long a VIP's address that another program has added counts as a problem.
+/// How long the status reports that another program has added a VIP's address.
 const FOREIGN_ADDRESS_VALID: Duration = Duration::from_secs(3600);
 
-/// The guard process, and what it has reported.
+/// The daemon's connection to its guard process, the configuration for the next guard, and what the
+/// guard has reported.
 pub(super) struct GuardSupervisor {
     pub(super) supervisor: Supervisor,
     launcher: Arc<Launcher>,
-    /// `None` from the loss of a guard to the start of the next one.
+    /// The running guard. `None` from the loss of a guard to the start of the next one.
     guard: Option<Guard>,
-    /// A witness has none.
+    /// The VIPs as the guard gets them. Empty on a witness.
     vips: Vec<GuardVip>,
     routes: Vec<(VipId, Route)>,
     /// The routes that the next guard has to remove.
     former_routes: BTreeSet<Route>,
     shared_ports: Vec<SharedPort>,
     spread_ports: Vec<SpreadPorts>,
-    /// What the kernel refuses, and why.
+    /// The parts of the guard's setup that the kernel has refused, each with the error.
     rejected: BTreeMap<Part, String>,
-    /// The addresses that the next guard has to remove from where they were.
+    /// The addresses that a reload has removed or moved to another interface. The next guard
+    /// removes them from their old place.
     former_addresses: BTreeSet<IpAddr>,
     foreign_addresses: BTreeMap<VipId, ForeignAddress>,
-    /// See [`Report::LocalConnections`].
+    /// This node's open connections at the `local_ports` of each VIP, from the guard's last
+    /// [`Report::LocalConnections`].
     pub(super) local_connections: BTreeMap<VipId, u64>,
     /// The VIPs to whose subnets this node has no route.
     unknown_subnets: BTreeSet<VipId>,
-    /// Why there is no fence. `None` while there is one.
+    /// Why the guard could not install the fence. `None` while it works.
     pub(super) fence_missing: Option<String>,
     /// The link-layer addresses of the other nodes, as last sent to the guard.
     nodes: BTreeSet<Mac>,
-    /// The revision of the members from which `nodes` are.
+    /// The revision of the member list from which `nodes` was computed.
     members_revision: Option<u64>,
     /// Whether a service has `forward = "kernel"`, as last sent to the guard.
     has_forwarder: Option<bool>,
     node: Identity,
     pub(super) keyring: Keyring,
     pub(super) instance: Instance,
-    /// For the tables of planned moves.
+    /// The socket that owns the spare nftables tables of the ring and the tunnel, so that they
+    /// outlast a guard.
     spare_owner: Option<SpareOwner>,
     timing: Timing,
 }
 
-/// See [`GuardSupervisor::save`].
+/// What a new daemon inherits about the guard in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SavedGuard {
@@ -81,9 +85,10 @@ pub(super) struct SavedGuard {
 /// The address of a VIP that another program has added to this machine.
 #[derive(Default)]
 struct ForeignAddress {
-    /// The address and its interface.
+    /// The address and its interface, as text for the status.
     location: String,
-    /// The address was found before, or the guard has not removed it.
+    /// Whether the status reports this address: it has come back after a removal, or the guard has
+    /// not removed it.
     is_problem: bool,
     found_at: Option<Time>,
 }
@@ -131,7 +136,7 @@ impl GuardSupervisor {
         self.start_guard(&BTreeMap::new(), core)?.await_start()
     }
 
-    /// Starts a guard that continues with these VIPs.
+    /// Starts a guard process, which continues the `inherited` holds of its predecessor.
     fn start_guard(
         &mut self,
         inherited: &BTreeMap<VipId, Inherited>,
@@ -167,7 +172,8 @@ impl GuardSupervisor {
         )?))
     }
 
-    /// Seals the guard's resignations, as an incarnation of its own that the core advertises.
+    /// Creates the sealer for the guard's resignations. The guard sends under an incarnation of its
+    /// own, which the core advertises to the peers.
     fn new_sealer(&self, core: &mut Core) -> Sealer {
         let incarnation = Incarnation(random());
         core.record(Input::GuardIncarnation(incarnation), clock::now());
@@ -181,25 +187,27 @@ impl GuardSupervisor {
         self.order(&Order::Vip(vip, order));
     }
 
-    /// Passes on how the new connections of a VIP are spread.
+    /// Sends the guard the shares by which a VIP's new connections are spread over the nodes.
     pub(super) fn set_shares(&mut self, vip: &VipInstance) {
         self.order(&Order::SetShares(vip.id(), vip.shares().clone()));
     }
 
-    /// Seals and opens messages with other secrets from now on. The first one seals.
+    /// Replaces the cluster's secrets, also in the guard. The first one encrypts outgoing messages,
+    /// and all are accepted for incoming ones.
     pub(super) fn replace_secrets(&mut self, secrets: &[Secret], core: &mut Core) {
         if self.keyring.replace(secrets.iter().map(Secret::as_bytes)) {
             self.order(&Order::SetSealer(self.new_sealer(core)));
         }
     }
 
-    /// Sets this node's own address. [`set_peers`](Self::set_peers) passes it on.
+    /// Stores this node's new address. The guard gets it with the next
+    /// [`set_peers`](Self::set_peers).
     pub(super) fn set_address(&mut self, address: IpAddr) {
         self.node.address = address;
     }
 
-    /// Sets the link-layer addresses of the cluster's nodes, if they have changed since the last
-    /// call.
+    /// Sends the guard the MAC addresses of the cluster's nodes, if they have changed since the
+    /// last call.
     pub(super) fn update_nodes(&mut self, members: &Members) {
         if self.members_revision.replace(members.revision()) == Some(members.revision()) {
             return;
@@ -214,7 +222,8 @@ impl GuardSupervisor {
         }
     }
 
-    /// Sets whether a service has `forward = "kernel"`, if that has changed since the last call.
+    /// Tells the guard whether a service has `forward = "kernel"`, if that has changed since the
+    /// last call.
     pub(super) fn update_forwarding(&mut self, has_forwarder: bool) {
         if self.has_forwarder.replace(has_forwarder) != Some(has_forwarder) {
             self.order(&Order::SetForwarding(has_forwarder));
@@ -231,19 +240,20 @@ impl GuardSupervisor {
         self.with_guard(|guard| guard.add(order));
     }
 
-    /// Sends the orders since the last call. Those that the guard has no room for follow with the
+    /// Sends the queued orders to the guard. Those that don't fit into its socket follow with the
     /// next call.
     pub(super) fn send_orders(&mut self) {
         self.with_guard(|guard| guard.send_orders());
         self.supervisor.record_orders_sent(clock::now());
     }
 
-    /// The next reports, if some have arrived.
+    /// The guard's next reports, if any have arrived.
     pub(super) fn receive(&mut self) -> Vec<Report> {
         self.with_guard(Guard::receive).unwrap_or_default()
     }
 
-    /// Uses the channel to the guard, if there is a guard. After an error the guard is lost.
+    /// Runs `work` on the guard, if there is one. After an error the guard counts as lost, and is
+    /// killed.
     fn with_guard<T>(
         &mut self,
         work: impl FnOnce(&mut Guard) -> Result<T, GuardError>,
@@ -334,7 +344,8 @@ impl GuardSupervisor {
                     .record(&address, &interface, removed);
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
-            // The log of the start has the kernel's missing features.
+            // Don't log a refusal of the ring's or the spreading rules: the daemon has logged the
+            // kernel's missing features at its start.
             Report::Rejected(part @ (Part::Ring | Part::Spreading), Some(reason)) => {
                 self.rejected.insert(part, reason);
             }
@@ -378,8 +389,8 @@ impl GuardSupervisor {
         false
     }
 
-    /// Continues with the VIPs of another configuration. `interfaces` are those of the VIPs on this
-    /// node.
+    /// Applies a reloaded configuration, and has the guard replaced if its part has changed.
+    /// `interfaces` are those of the VIPs on this node.
     pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
         let locations = self.places();
         let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
@@ -409,7 +420,8 @@ impl GuardSupervisor {
         }
     }
 
-    /// Lets the first guard of a new daemon follow that of the old one.
+    /// After an upgrade, makes this daemon's first guard continue the holds of the old daemon's
+    /// guard, and remove what the configuration no longer has.
     pub(super) fn restore(&mut self, saved: SavedGuard, core: &Core) {
         self.fence_missing = saved.fence_missing;
         self.record_former_routes(&saved.routes);
@@ -417,7 +429,8 @@ impl GuardSupervisor {
         self.supervisor.take_over(core, clock::now());
     }
 
-    /// Adds the sockets that outlast a guard, for a new daemon.
+    /// Adds copies of the sockets that have to outlast an upgrade: the one that reserves the
+    /// instance number, and the owner of the spare tables.
     pub(super) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(socket) = self.instance.socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
@@ -428,7 +441,7 @@ impl GuardSupervisor {
         Ok(())
     }
 
-    /// Takes the socket of an old daemon that owns the tables of planned moves.
+    /// Takes over the socket that owns the guard's spare nftables tables from the old daemon.
     pub(super) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         let inherited = sockets
             .take(&Purpose::SpareOwner(Role::Guard))
@@ -452,7 +465,8 @@ impl GuardSupervisor {
             vip: vip.name().into(),
             refusal: refusal.cloned(),
         });
-        // The note about draining covers the rules that only draining needs.
+        // Report refused rules of the ring only as `DrainingUnavailable`. The same holds for the
+        // spreading rules, unless a VIP has `active = "all"` and needs them for its clients.
         let spreads = self.vips.iter().any(|vip| vip.is_all_active);
         let is_needed =
             move |part: Part| part != Part::Ring && (spreads || part != Part::Spreading);
@@ -486,7 +500,7 @@ impl GuardSupervisor {
         .collect()
     }
 
-    /// Readable when a report has arrived or the guard has ended.
+    /// The guard's socket. It becomes readable when a report has arrived or the guard has ended.
     pub(super) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.guard.as_ref().map(AsFd::as_fd)
     }
@@ -496,8 +510,8 @@ impl GuardSupervisor {
         !self.unknown_subnets.contains(&vip)
     }
 
-    /// The address of a VIP, with its interface, that another program adds to this machine although
-    /// it was removed.
+    /// The address and interface of a VIP that another program keeps adding to this machine, or
+    /// that the guard could not remove.
     pub(super) fn foreign_address(&self, vip: VipId) -> Option<&str> {
         self.foreign_addresses.get(&vip)?.problem()
     }
@@ -588,7 +602,7 @@ mod tests {
         supervisor.handle_report(&Report::Vip(core.vips()[0].id(), report), core)
     }
 
-    /// Loses the guard, and returns the holds of the next one.
+    /// Simulates the loss of the guard, and returns the holds that the next guard inherits.
     fn replace(
         supervisor: &mut Supervisor,
         core: &mut Core,

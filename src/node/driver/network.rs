@@ -30,8 +30,9 @@ use chinthe_report::telemetry::Event;
 use chinthe_wire::message;
 use chinthe_wire::seal::{Channel, Keyring, SavedEnvelope};
 
-/// More datagrams than fit into the buffers of the sockets. So a round reads all that arrived
-/// before it, and a flood can't keep it reading.
+/// The maximum number of datagrams from peers that one round reads. It exceeds what fits into the
+/// sockets' buffers, so a round reads all that arrived before it, but a flood can't keep it
+/// reading.
 const READ_LIMIT: usize = 2048;
 /// How long the own address has to be missing before the node uses another one. A restart of the
 /// network or a new DHCP lease removes an address for a moment.
@@ -44,31 +45,35 @@ pub(crate) struct Network {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
     pub(super) cluster: ClusterState,
-    /// The names that the background thread resolves.
+    /// Passes the seeds' host names to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
-    /// The requests of other nodes that the background thread answers.
+    /// Passes other nodes' reload requests to the background thread, which answers them.
     pub(crate) reload_requests: watch::Sender<Requests>,
-    /// Gossip and the guard don't have the current addresses of the peers.
+    /// The addresses of the peers have changed, and gossip and the guard don't have the new ones
+    /// yet.
     has_other_peers: bool,
     /// An operator has chosen the node's name with `--node`.
     is_name_chosen: bool,
-    /// When this node looks for another own address, because its own one is missing.
+    /// When this node looks for another address of its own. Set while its current address is
+    /// missing from the host.
     check_address_at: Option<Time>,
-    /// The name of a seed has other addresses than at the last choice of the own address.
+    /// A seed's host name resolves to other addresses than when this node last chose its own
+    /// address.
     has_other_seeds: bool,
-    /// The core's revision in the values of gossip. `None` after a change that the revision doesn't
+    /// The core's revision and the cluster's start time when this node's gossip values were last
+    /// published. `None` forces the next publication, after a change that the revision doesn't
     /// count.
     published_revision: Option<(u64, u64)>,
     may_publish_at: Time,
 }
 
-/// What the network of a new daemon inherits.
+/// The state of the exchange with the peers, which a new daemon inherits in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SavedNetwork {
     envelopes: Vec<SavedEnvelope>,
     members: Vec<SavedMember>,
-    /// Each with the time at which it expires.
+    /// The operator overrides, each with the monotonic time at which it expires.
     overrides: Vec<(OverrideTarget, Override, Option<Time>)>,
     expected_nodes: ExpectedNodes,
 }
@@ -79,7 +84,7 @@ struct SavedMember {
     address: IpAddr,
     incarnation: Incarnation,
     seen_at: Time,
-    /// As on the network.
+    /// The member's last advertisement, in the wire format.
     advertisement: Vec<u8>,
 }
 
@@ -120,8 +125,8 @@ impl Network {
         }
     }
 
-    /// Continues after an old daemon. Returns its members and overrides as inputs for the core, each
-    /// with the time of its arrival.
+    /// Restores the state of the old daemon after an upgrade. Returns its members and overrides as
+    /// inputs for the core, each with the time of its arrival.
     pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
         let senders = saved
             .members
@@ -157,8 +162,8 @@ impl Network {
         members.chain(overrides).collect()
     }
 
-    /// Returns the messages for the core, and whether a peer waits for a first advertisement of
-    /// this node.
+    /// Reads the queued datagrams of the peers. Returns the messages for the core, and whether a
+    /// new peer waits for a first advertisement of this node.
     pub(super) fn read(
         &mut self,
         forwarding: &Forwarding,
@@ -182,7 +187,8 @@ impl Network {
                 }
                 Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
                 Some(Received::Rejected(channel, reason, from)) => {
-                    // Another cluster may send beacons on the same network.
+                    // Don't report a rejected beacon as a problem, because another cluster may send
+                    // beacons on the same network.
                     if channel != Channel::Beacon {
                         report.incidents.record_rejected(from, reason, clock::now());
                     }
@@ -226,7 +232,8 @@ impl Network {
         report.count_messages(Channel::Advertisement, "out", 1);
     }
 
-    /// The addresses of the peers, if they have changed since the last call. Gossip gets them, too.
+    /// Returns the addresses of the peers if they have changed since the last call, and then also
+    /// passes them to gossip.
     pub(super) fn take_changed_peers(&mut self) -> Option<Vec<SocketAddr>> {
         let peers = std::mem::take(&mut self.has_other_peers).then(|| self.peers.addresses())?;
         self.gossip.set_peers(peers.iter().copied());
@@ -238,14 +245,15 @@ impl Network {
             .cluster
             .expected_nodes
             .resolve(name, addresses.iter().map(SocketAddr::ip).collect());
-        // A name with a loopback address means this node.
+        // Skip loopback addresses: a seed whose name resolves to one is this node itself.
         let others = addresses
             .into_iter()
             .filter(|address| !address.ip().is_loopback());
         self.has_other_peers |= self.peers.add_configured(others);
     }
 
-    /// Returns the inputs for the core. Fails if the node has to stop.
+    /// Handles a report of the gossip thread. Returns the inputs for the core, or an error if the
+    /// node has to stop.
     pub(super) fn handle_gossip(
         &mut self,
         news: gossip::Report,
@@ -327,8 +335,8 @@ impl Network {
         Ok(Vec::new())
     }
 
-    /// Continues with another configuration, whose VIPs have these `interfaces`. Returns the inputs
-    /// for the core.
+    /// Applies a reloaded configuration, whose VIPs have these `interfaces`, to the peers and
+    /// gossip. Returns the inputs for the core.
     pub(super) fn reload(&mut self, interfaces: &[String], core: &Core, node: &Node) -> Vec<Input> {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
@@ -348,7 +356,8 @@ impl Network {
         changes.inputs
     }
 
-    /// A verdict, an override, a secret or the configuration has changed.
+    /// Makes the next `publish` recompute this node's gossip values, because a verdict, an
+    /// override, a secret or the configuration has changed.
     pub(super) fn mark_values_outdated(&mut self) {
         self.published_revision = None;
     }
@@ -394,9 +403,9 @@ impl Network {
         ))
     }
 
-    /// Uses another address of this machine if the own one has been missing for a while, or the
-    /// configured one is back. A node that is alone also follows the seeds' names. Returns the new
-    /// address.
+    /// Changes the node's own address if the current one has been missing for a while, or if the
+    /// configured one is back. A node without live peers also chooses again when its seeds resolve
+    /// to other addresses. Returns the new address.
     pub(super) fn check_address(
         &mut self,
         core: &Core,

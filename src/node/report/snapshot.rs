@@ -357,7 +357,7 @@ impl Snapshot {
         })
     }
 
-    /// `published` has the connections of the other nodes, by their names.
+    /// The status of a VIP. `published` has the connection counts of the other nodes, by name.
     fn vip(
         &self,
         vip: &config::Vip,

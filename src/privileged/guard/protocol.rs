@@ -15,18 +15,20 @@ use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Mac, VipId};
 use chinthe_wire::seal::Sealer;
 
-/// The configuration of a guard. It gets it with its first order.
+/// The configuration of a guard, which the daemon sends as its first order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardConfig {
     /// The VIPs of this node.
     pub vips: Vec<GuardVip>,
     /// The routes that come and go with the VIPs.
     pub routes: Vec<(VipId, Route)>,
-    /// Routes that the guard before may have added, and that the configuration no longer has.
+    /// Routes that the previous guard may have added, and that the configuration no longer has.
+    /// This guard removes them.
     pub former_routes: Vec<Route>,
-    /// Addresses that the guard before had on another interface, or for a VIP that is gone.
+    /// Addresses that the previous guard had on another interface, or for a VIP that a reload has
+    /// removed. This guard removes them.
     pub former_addresses: Vec<IpAddr>,
-    /// The ports of all services that need firewall rules.
+    /// The ports of services with `share_port`, which need firewall rules.
     pub shared_ports: Vec<SharedPort>,
     /// The ports whose clients are spread over the nodes.
     pub spread_ports: Vec<SpreadPorts>,
@@ -41,9 +43,9 @@ pub struct GuardConfig {
 }
 
 impl GuardConfig {
-    /// Fails unless the launcher's configuration names all that the guard would add to the kernel.
-    /// Later orders refer only to these VIPs. Former routes and addresses need no check: the guard
-    /// removes only those of a guard.
+    /// Fails unless the launcher's configuration names everything that the guard would add to the
+    /// kernel. Later orders refer only to these VIPs. Former routes and addresses need no check,
+    /// because the guard removes only those that a guard has added.
     pub(super) fn check(&self, scope: &Scope) -> Result<(), String> {
         if self.timing.interval > SLOWEST.interval
             || self.timing.hang_timeout > SLOWEST.hang_timeout
@@ -72,26 +74,27 @@ impl GuardConfig {
     }
 }
 
-/// A message from the daemon.
+/// A message from the daemon to the guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// The first order. The guard answers `Started` or `Refused`.
     Start(GuardConfig),
     /// This node's own address, and the nodes that receive the resignations of a dead daemon.
     SetPeers(IpAddr, Vec<SocketAddr>),
-    /// Seals resignations from now on.
+    /// Use this sealer for resignations from now on, because the secrets have changed.
     SetSealer(Sealer),
-    /// The MAC addresses of the cluster's nodes. The guard tells them from other machines on the
-    /// networks.
+    /// The MAC addresses of the cluster's nodes, so that the guard can distinguish them from other
+    /// machines on the networks.
     SetNodes(BTreeSet<Mac>),
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
     /// services.
     SetForwarding(bool),
-    /// How the new connections of a VIP are spread, and which node the guard checks.
+    /// The shares by which a VIP's new connections are spread, and the peer to which the guard
+    /// sends its test datagrams.
     SetShares(VipId, Shares),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
-    /// Answer `Connections`, and reset some connections.
+    /// Reset the selected connections of local programs at a VIP, and report how many remain.
     CountConnections {
         /// The VIP.
         vip: VipId,
@@ -103,9 +106,9 @@ pub enum Order {
     /// Send a SYN-ACK to each of these clients, so that those without a connection get a reset. The
     /// guard sends them only from a VIP that it holds, and at a limited rate.
     ResetClients(ConnectionList),
-    /// Answer `Waiting`, as a heartbeat.
+    /// Reply with `Report::Waiting`, to show that the guard doesn't hang.
     RequestHeartbeat,
-    /// Answer `DroppingChains`.
+    /// Reply with `Report::DroppingChains`: the chains of the host's firewall that drop packets.
     ListDroppingChains,
     /// An order for one VIP.
     Vip(VipId, VipOrder),

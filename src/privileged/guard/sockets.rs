@@ -36,7 +36,8 @@ const TIME_WAIT: u8 = 6;
 const CLOSED: u8 = 7;
 const LISTEN: u8 = 10;
 const CLOSING: u8 = 11;
-/// The states of a dump, as a bit mask.
+/// The TCP states that a dump of sockets includes, as a bit mask: all except `TIME_WAIT` and
+/// `CLOSED`.
 const STATES: u32 = ((2 << CLOSING) - 1) & !(1 << TIME_WAIT | 1 << CLOSED);
 
 /// A socket, as the kernel describes it.
@@ -44,15 +45,16 @@ const STATES: u32 = ((2 << CLOSING) - 1) & !(1 << TIME_WAIT | 1 << CLOSED);
 struct Socket {
     family: u8,
     state: u8,
-    /// What the kernel finds the socket by.
+    /// The `inet_diag_sockid`, by which a request to destroy the socket identifies it.
     id: [u8; ID_LENGTH],
     local: SocketAddr,
     remote: SocketAddr,
     user: u32,
     is_transparent: bool,
-    /// No program has the socket: it isn't accepted yet, or it is closed. Its user is then unknown.
+    /// No program has a descriptor for the socket: it isn't accepted yet, or it is closed. Its user
+    /// is then unknown.
     is_orphan: bool,
-    /// Its program has closed it, and the other side has got all data.
+    /// The socket's program has closed it, and the other side has acknowledged all data.
     is_finished: bool,
 }
 
@@ -88,12 +90,14 @@ impl Socket {
             user,
             is_transparent: options.is_some_and(|options| options & TRANSPARENT != 0),
             is_orphan: inode == 0,
-            // A connection also has no inode before it is accepted. A FIN counts as one byte.
+            // A connection that waits to be accepted has no inode either, but is established. One
+            // unacknowledged byte is allowed, because the FIN counts as one.
             is_finished: inode == 0 && state != ESTABLISHED && unacknowledged <= 1,
         })
     }
 
-    /// Whether a reset includes this connection of a local program.
+    /// Whether `reset` applies to this connection. A transparent socket without an owner may be the
+    /// proxy's, so it is treated like those at `local_ports`.
     fn gets(&self, reset: Reset, vip: &GuardVip) -> bool {
         let may_be_proxy = self.is_transparent && self.is_orphan;
         if may_be_proxy || vip.local_ports.contains(&self.local.port()) {
@@ -149,7 +153,8 @@ impl Sockets {
                 }
             })?;
         }
-        // The launcher has a listener.
+        // The launcher's decoy always listens, so a dump without any listener means that the kernel
+        // can't list TCP sockets.
         if listening.is_empty() {
             return Err(io::Error::other(
                 "the kernel lists no sockets; it needs the module tcp_diag",
@@ -162,8 +167,8 @@ impl Sockets {
         })
     }
 
-    /// The connections of local programs at these addresses. The daemon's sockets are those of its
-    /// user that are transparent or outgoing.
+    /// The connections of local programs at these addresses, without those of the daemon. A socket
+    /// is the daemon's if it has `daemon_user` and is transparent or outgoing.
     fn of_programs(
         &self,
         vip: &[IpAddr],
@@ -173,7 +178,8 @@ impl Sockets {
             let is_outgoing = !self.listening.contains(&socket.local.port());
             let is_daemon =
                 Some(socket.user) == daemon_user && (socket.is_transparent || is_outgoing);
-            // Both ends of such a connection are here. The server's end counts.
+            // A connection from a client on this node to the VIP has both its sockets here. Count
+            // only the server's.
             let is_local_client = is_outgoing
                 && socket.remote.ip() == socket.local.ip()
                 && self.listening.contains(&socket.remote.port());
@@ -196,8 +202,10 @@ impl Sockets {
         })
     }
 
-    /// See [`Reset::stranded`]. A client that connects while this node has the VIP gets that as its
-    /// source, unless it chooses another one.
+    /// The connections of clients on this node that began while another node had the VIP, and that
+    /// can't continue now that the address is local: see [`Reset::stranded`]. A client that
+    /// connects while this node has the VIP is not one of them: its source is the VIP, or its
+    /// server's socket is here too.
     fn stranded(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
         let servers = self
             .all
@@ -211,18 +219,19 @@ impl Sockets {
                 && vip.contains(&socket.remote.ip())
                 && !vip.contains(&socket.local.ip())
                 && !served.contains(&(socket.local, socket.remote))
-                // The rules of the ring let the replies to path checks in.
+                // Path checks are not stranded, because the rules of the ring let their replies in.
                 && !path_check::PORTS.contains(&socket.local.port())
         })
     }
 
-    /// The number of connections of local programs that remain after a reset.
+    /// The number of local programs' connections at a VIP that `reset` leaves open.
     pub(super) fn count(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> u64 {
         let all = self.of_programs(&vip.addresses, daemon_user);
         all.filter(|socket| !socket.gets(reset, vip)).count() as u64
     }
 
-    /// Ends connections. Their programs get an error, and their other ends a reset.
+    /// Destroys the sockets that `reset` selects. Their programs get an error, and their peers a
+    /// TCP reset.
     pub(super) fn reset(
         &self,
         vip: &GuardVip,
@@ -254,7 +263,7 @@ impl Sockets {
     }
 }
 
-/// An `inet_diag_req_v2` for TCP.
+/// Encodes a `sock_diag` request for TCP sockets (`inet_diag_req_v2`).
 fn encode(kind: u16, flags: u16, family: u8, id: &[u8; ID_LENGTH]) -> Vec<u8> {
     let rest = Attributes::after(&[&STATES.to_ne_bytes()[..], id].concat());
     message(
@@ -274,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_connection_of_a_client_on_the_node_counts_once_and_is_not_stranded() {
-        // No other test uses this address.
+        // A loopback address derived from the process id, so that no other test uses it.
         let vip = [IpAddr::from(Ipv4Addr::from_bits(
             0x7f40_0000 | std::process::id(),
         ))];

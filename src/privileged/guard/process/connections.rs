@@ -16,11 +16,13 @@ type Counts = (Vec<(VipId, u64)>, io::Result<()>);
 
 #[derive(Default)]
 pub(super) struct Connections {
-    /// The orders that wait for the thread. It reads the sockets once for all of them.
+    /// The resets that wait for the thread, by VIP. The thread reads the sockets once for all of
+    /// them.
     ordered: BTreeMap<VipId, Reset>,
     daemon_user: Option<u32>,
     running: Option<JoinHandle<Counts>>,
-    /// An error was reported. It would repeat each second.
+    /// An error was reported already. Later ones are not, because the same error would repeat each
+    /// second.
     has_failed: bool,
 }
 
@@ -36,9 +38,11 @@ impl Connections {
             let daemon_user = self.daemon_user;
             let orders = vips.iter().filter_map(|vip| {
                 let mut reset = *ordered.get(&vip.config.id)?;
-                // On a node without the addresses, all clients of the VIP look stranded.
+                // Reset stranded clients only while this node has the VIP's addresses. Without
+                // them, every working connection from this node to the holder would look stranded.
                 reset.stranded &= vip.has_hold() || vip.is_draining;
-                // The node has got the VIP back since the order.
+                // Don't reset programs' connections if the node holds the VIP again: the order is
+                // from before it got the VIP back.
                 reset.local_ports &= !vip.has_hold();
                 reset.other_ports &= !vip.has_hold();
                 Some((vip.config.clone(), reset))
@@ -50,7 +54,8 @@ impl Connections {
         }
     }
 
-    /// Waits for the thread, and reports its counts. Waits forever if it doesn't run.
+    /// Waits for the thread that counts and resets connections, and reports its counts. Never
+    /// returns if it isn't running.
     pub(super) async fn await_result(&mut self, reporter: &Reporter) {
         let (counts, result) = super::task_result(&mut self.running).await;
         for (vip, count) in counts {
@@ -71,7 +76,8 @@ pub(super) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
         .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));
-    // The daemon has ended, or its next order for resets reports the same error.
+    // Ignore an error: either the daemon has ended, or its next order for resets reports the same
+    // error.
     drop(carry_out(&orders.collect::<Vec<_>>(), None));
 }
 

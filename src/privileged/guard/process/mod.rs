@@ -53,7 +53,8 @@ use self::waiting_clients::WaitingClients;
 
 pub(super) use self::start::main;
 
-/// How many reports of the kernel are handled together.
+/// The maximum number of netlink notifications about interfaces and addresses that are handled as
+/// one batch.
 const MAX_CHANGES: usize = 256;
 
 struct GuardProcess {
@@ -176,7 +177,8 @@ impl GuardProcess {
         }
     }
 
-    /// Applies the orders that are settings of this process, and returns the others.
+    /// Applies the orders that only change settings of this process. Returns the orders for single
+    /// VIPs as an event for the guard's state machine.
     fn sort_orders(&mut self, orders: Vec<Order>) -> Event {
         let mut for_vips = Vec::new();
         for order in orders {
@@ -212,7 +214,8 @@ impl GuardProcess {
                 }
                 Order::ResetClients(list) => self.waiting_clients.reset(&list, self.guard.vips()),
                 Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
-                // A kernel without a firewall has none.
+                // Report an empty list if reading fails: a kernel without a firewall has no such
+                // chains.
                 Order::ListDroppingChains => {
                     self.reporter.add(&Report::DroppingChains(
                         drops::dropping().unwrap_or_default(),
@@ -246,7 +249,8 @@ impl GuardProcess {
             Action::Report(report) => reporter.add(&report),
             Action::SendReports => reporter.send(),
             Action::ReportInterfaces => {
-                // Nothing has reported the changes since the last guard.
+                // Report a change in any case, because changes while no guard was running went
+                // unnoticed.
                 reporter.add(&Report::NetworkChanged);
                 interfaces.report_links();
                 interfaces.report_unknown_subnets();
@@ -327,8 +331,8 @@ impl GuardProcess {
         }
     }
 
-    /// Announces VIPs to all machines, and then to single ones. True marks the first announcement
-    /// of a hold.
+    /// Announces VIPs by broadcast, and then by direct requests to single machines. Each VIP comes
+    /// with whether this is the first announcement of its hold.
     fn announce(&mut self, vips: &[(usize, bool)]) {
         let Self {
             guard,
@@ -359,7 +363,8 @@ impl GuardProcess {
         }
     }
 
-    /// Reads what other machines have sent. True if there may be more.
+    /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
+    /// true if more may be queued.
     fn read_replies(&mut self) -> bool {
         let (events, more) = network::read_replies(&self.interfaces, &mut self.reachability);
         for event in events {
@@ -401,7 +406,8 @@ impl GuardProcess {
         for at in newly_usable {
             self.interfaces.forget_unresolved(at).await;
         }
-        // The daemon opens its own sockets before it takes a VIP.
+        // Report the changed network before the links, so that the daemon opens its sockets on the
+        // interface before it takes a VIP there.
         if is_replaced
             || changes
                 .iter()

@@ -109,7 +109,8 @@ impl Spreading {
         tables: &mut Tables,
         reporter: &Reporter,
     ) {
-        // The guard calls this at each wake-up, and comparing the rules of hundreds of VIPs is costly.
+        // Return early if nothing is due: the guard calls this at each wake-up, and comparing the
+        // rules of hundreds of VIPs is costly.
         let is_idle = !self.is_outdated && self.deadline().is_some_and(|at| now() < at);
         if self.awaits_shares || is_idle {
             return;

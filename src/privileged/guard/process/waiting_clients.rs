@@ -17,21 +17,23 @@ use chinthe_core::guard::{GuardVip, GuardedVip, Report};
 use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
 use chinthe_wire::tcp;
 
-/// The lists are reported in bursts of this size, with this pause. The other nodes receive them on
-/// the same socket as the advertisements, and a larger burst could fill its buffer.
+/// The guard reports its lists of connections in bursts of `BURST` lists, with `BURST_PAUSE` in
+/// between. The other nodes receive them on the same socket as the advertisements, and a larger
+/// burst could fill its buffer.
 const BURST: usize = 16;
 const BURST_PAUSE: Duration = Duration::from_millis(40);
 
-/// The guard sends at most this many segments in each period, whatever the daemon orders. A daemon
-/// that works orders two thirds of that.
+/// The guard sends at most `MAX_SEGMENTS` SYN-ACKs per `PERIOD`, whatever the daemon orders. A
+/// daemon that is not compromised orders at most two thirds of that.
 const MAX_SEGMENTS: usize = 1500;
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// The result of one read of the sockets.
+/// This node's connections at its VIPs, from one read of the kernel's sockets.
 #[derive(Default)]
 struct Listing {
     lists: Vec<ConnectionList>,
-    /// See [`Report::LocalConnections`].
+    /// The number of open connections at the `local_ports` of each VIP, for
+    /// [`Report::LocalConnections`].
     local_connections: BTreeMap<VipId, u64>,
 }
 
@@ -42,7 +44,7 @@ pub(super) struct WaitingClients {
     list_at: Time,
     unreported: Vec<ConnectionList>,
     report_at: Time,
-    /// The number of segments in the period that ends at `period_ends_at`.
+    /// The number of SYN-ACKs sent in the period that ends at `period_ends_at`.
     segments: usize,
     period_ends_at: Time,
 }
@@ -57,7 +59,8 @@ impl WaitingClients {
         }
     }
 
-    /// Reports the next lists, or starts to list the connections again, if that is due.
+    /// If it is due, reports the next burst of connection lists, or starts to list the connections
+    /// again when all are reported.
     pub(super) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
         if self.deadline().is_none_or(|at| now() < at) {
             return;
@@ -78,7 +81,8 @@ impl WaitingClients {
         }
     }
 
-    /// Waits for the thread, and reports its counts. Waits forever if it doesn't run.
+    /// Waits for the thread that lists the connections, and reports the counts at `local_ports`.
+    /// Never returns if it isn't running.
     pub(super) async fn await_listing(&mut self, reporter: &Reporter) {
         let listing = super::task_result(&mut self.running).await;
         self.unreported = listing.lists;
@@ -98,15 +102,16 @@ impl WaitingClients {
         for connection in list.connections.iter().take(MAX_SEGMENTS - self.segments) {
             if vip.config.addresses.contains(&connection.server.0) {
                 self.segments += 1;
-                // A segment that can't be sent is like a lost one, and the daemon repeats its order.
+                // Ignore a send error: it has the effect of a lost segment, and the daemon repeats
+                // its order.
                 let _ = send_syn_ack(*connection);
             }
         }
     }
 }
 
-/// Sends the segment through the host's routes and firewall. The socket isn't kept, because a raw
-/// socket would get a copy of each TCP segment that arrives.
+/// Sends a SYN-ACK for `connection` through the host's routes and firewall. The socket isn't kept,
+/// because a raw socket would get a copy of each TCP segment that arrives.
 fn send_syn_ack(connection: TcpConnection) -> io::Result<usize> {
     let server = SocketAddr::new(connection.server.0, 0);
     let client = SocketAddr::new(connection.client.0, 0);
@@ -132,7 +137,8 @@ fn list_connections(vips: &[GuardVip]) -> Listing {
                 *listing.local_connections.entry(vip.id).or_default() += 1;
             }
         }
-        // A client on this node dies with it. Its source address is the VIP.
+        // Leave out clients on this node, whose source address is the VIP. They would die with the
+        // node, so they need no reset.
         connections.retain(|connection| connection.client.0 != connection.server.0);
         let room = ConnectionList::MAX_LISTS - listing.lists.len();
         for chunk in connections.chunks(ConnectionList::MAX_LENGTH).take(room) {
