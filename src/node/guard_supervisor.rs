@@ -565,7 +565,7 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
         .zip(interfaces)
         .map(|(vip, interface)| GuardVip {
             id: vip.id,
-            addresses: vip.addresses.iter().map(|address| address.ip).collect(),
+            addresses: vip.ips().collect(),
             subnets: vip
                 .addresses
                 .iter()
