@@ -46,10 +46,10 @@ fn dependencies(package: &str, depth: u8) -> BTreeSet<String> {
         .collect()
 }
 
-/// All Rust files below `folder`.
-fn sources(folder: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder)
-        .expect("a folder")
+/// All Rust files below `directory`.
+fn sources(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory)
+        .expect("a directory")
         .map(|entry| entry.expect("an entry").path());
     let files = paths.flat_map(|path| {
         if path.is_dir() {

@@ -13,14 +13,14 @@ const ALERTMANAGER: &str = include_str!("../dashboards/alertmanager.yml");
 const RUNBOOK: &str = include_str!("../dashboards/RUNBOOK.md");
 const EXCEPTIONS: &str = include_str!("../dashboards/.lint");
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards")
 }
 
 /// All dashboards by file name.
 fn boards() -> BTreeMap<String, Value> {
-    let files = fs::read_dir(folder())
-        .expect("the folder is there")
+    let files = fs::read_dir(directory())
+        .expect("the directory is there")
         .flatten()
         .map(|entry| entry.path());
     let boards = files

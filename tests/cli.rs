@@ -40,9 +40,9 @@ struct Node {
 
 impl Node {
     fn start(name: &str, daemon: TestDaemon) -> Self {
-        let folder =
+        let directory =
             std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
-        let socket = folder.join("admin.sock");
+        let socket = directory.join("admin.sock");
         let listeners = Listeners {
             tcp: None,
             socket: Some(bind_socket(&socket, None).expect("the path is free")),
@@ -316,11 +316,11 @@ fn a_missing_file_is_an_error_with_a_hint() {
 
 #[test]
 fn a_scrape_configuration_can_be_added_to_an_existing_file() {
-    let folder =
+    let directory =
         std::env::temp_dir().join(format!("chinthe-cli-prometheus-{}", std::process::id()));
-    fs::create_dir_all(&folder).expect("a temporary folder can be created");
-    let config = folder.join("chinthe.toml");
-    let file = folder.join("prometheus.yml");
+    fs::create_dir_all(&directory).expect("a temporary directory can be created");
+    let config = directory.join("chinthe.toml");
+    let file = directory.join("prometheus.yml");
     let listen = "[admin]\nlisten = \"0.0.0.0:7781\"\n";
     fs::write(
         &config,
@@ -348,7 +348,7 @@ fn a_scrape_configuration_can_be_added_to_an_existing_file() {
     assert_eq!(text.matches("scrape_configs:").count(), 1, "{text}");
     assert_eq!(append().code(), Some(1), "the job is there already");
     assert_eq!(fs::read_to_string(&file).expect("the file exists"), text);
-    fs::remove_dir_all(&folder).expect("the folder can be removed");
+    fs::remove_dir_all(&directory).expect("the directory can be removed");
 }
 
 #[test]

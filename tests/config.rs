@@ -127,7 +127,7 @@ fn the_example_file_is_generated_from_the_table_of_options() {
     let committed = include_str!("../config/example.toml");
     if committed != example() {
         let fresh = std::env::temp_dir().join("chinthe-example.toml");
-        std::fs::write(&fresh, example()).expect("the temp folder takes a file");
+        std::fs::write(&fresh, example()).expect("the temp directory takes a file");
         panic!(
             "config/example.toml is out of date; {} is fresh",
             fresh.display()

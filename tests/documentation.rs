@@ -115,7 +115,7 @@ fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
     if text[start..stop] != *expected {
         let fresh = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(path.replace('/', "-"));
         let new = format!("{}{expected}{}", &text[..start], &text[stop..]);
-        fs::write(&fresh, new).expect("the build's folder is writable");
+        fs::write(&fresh, new).expect("the build's directory is writable");
         panic!(
             "the {name} in {path} are out of date: cp {} {path}",
             fresh.display()
@@ -187,7 +187,7 @@ fn every_block_of_commands_is_a_valid_script_and_its_programs_from_this_reposito
                 let program = Path::new(&words[0]);
                 let is_ours = [".ci", "config", "tests"]
                     .iter()
-                    .any(|folder| program.starts_with(folder));
+                    .any(|directory| program.starts_with(directory));
                 if is_ours && !program.exists() {
                     mistakes.push(format!("there is no `{}`", words[0]));
                 }
@@ -226,14 +226,14 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
 /// Writes the manual pages into a directory with this name. Returns a function that reads the
 /// examples of one page.
 fn manual_examples(name: &str) -> impl Fn(&str) -> String {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let written = Command::new(env!("CARGO_BIN_EXE_chinthe"))
         .arg("man")
-        .arg(&folder)
+        .arg(&directory)
         .status();
     assert!(written.expect("the program starts").success());
     move |file| {
-        let page = fs::read_to_string(folder.join(file)).expect("the page exists");
+        let page = fs::read_to_string(directory.join(file)).expect("the page exists");
         let section = page
             .split_once(".SH EXAMPLES\n.nf\n")
             .and_then(|(_, rest)| rest.split_once(".fi\n"));
@@ -456,7 +456,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
             } else {
                 page.path.with_file_name(file)
             };
-            // GitHub shows the README.md of a folder.
+            // GitHub shows the README.md of a directory.
             let shown = if target.is_dir() {
                 target.join("README.md")
             } else {

@@ -48,10 +48,10 @@ impl Random {
 
 /// The examples of a target, and the files of its corpus.
 fn inputs(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/fuzz/corpus")
         .join(target);
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut inputs: Vec<Vec<u8>> = files
         .filter_map(|file| fs::read(file.path()).ok())
         .collect();

@@ -156,13 +156,13 @@ mod tests {
     use super::*;
 
     /// A temporary directory, removed on drop.
-    struct Folder(PathBuf);
+    struct Directory(PathBuf);
 
-    impl Folder {
+    impl Directory {
         fn new(name: &str) -> Self {
             let path =
                 std::env::temp_dir().join(format!("chinthe-import-{name}-{}", std::process::id()));
-            fs::create_dir_all(&path).expect("a temporary folder can be created");
+            fs::create_dir_all(&path).expect("a temporary directory can be created");
             Self(path)
         }
 
@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for Directory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -179,9 +179,9 @@ mod tests {
 
     #[test]
     fn an_existing_file_or_link_is_never_replaced() {
-        let folder = Folder::new("existing");
-        let path = folder.0.join("chinthe.toml");
-        let link = folder.0.join("link.toml");
+        let directory = Directory::new("existing");
+        let path = directory.0.join("chinthe.toml");
+        let link = directory.0.join("link.toml");
         write(&path, "new").expect("it can be written");
         std::os::unix::fs::symlink(&path, &link).expect("a link can be created");
         for existing in [&path, &link] {
@@ -189,32 +189,32 @@ mod tests {
             assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         }
         assert_eq!(fs::read_to_string(&path).expect("the file exists"), "new");
-        assert_eq!(folder.files(), 2);
+        assert_eq!(directory.files(), 2);
     }
 
     #[test]
     fn a_directory_stands_for_the_files_that_haproxy_reads_in_it() {
-        let folder = Folder::new("directory");
+        let directory = Directory::new("directory");
         for name in ["b.cfg", "10.cfg", "a.cfg", ".hidden.cfg", "a.cfg.bak"] {
-            fs::write(folder.0.join(name), "").expect("it can be written");
+            fs::write(directory.0.join(name), "").expect("it can be written");
         }
         assert_eq!(
-            haproxy_files(&folder.0),
-            ["10.cfg", "a.cfg", "b.cfg"].map(|name| folder.0.join(name))
+            haproxy_files(&directory.0),
+            ["10.cfg", "a.cfg", "b.cfg"].map(|name| directory.0.join(name))
         );
     }
 
     #[test]
-    fn writing_to_a_missing_folder_fails() {
-        let folder = Folder::new("missing");
-        assert!(write(&folder.0.join("no/chinthe.toml"), "[cluster]\n").is_err());
-        assert_eq!(folder.files(), 0);
+    fn writing_to_a_missing_directory_fails() {
+        let directory = Directory::new("missing");
+        assert!(write(&directory.0.join("no/chinthe.toml"), "[cluster]\n").is_err());
+        assert_eq!(directory.files(), 0);
     }
 
     #[test]
     fn a_file_that_is_not_utf_8_is_read_with_replacement_characters() {
-        let folder = Folder::new("encoding");
-        let path = folder.0.join("keepalived.conf");
+        let directory = Directory::new("encoding");
+        let path = directory.0.join("keepalived.conf");
         fs::write(&path, b"! Z\xfcrich\nvrrp_instance x {}\n").expect("it can be written");
         let (_, text) = read(&path).expect("it can be read");
         assert_eq!(text, "! Z\u{fffd}rich\nvrrp_instance x {}\n");

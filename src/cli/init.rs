@@ -328,7 +328,7 @@ fn write_new(
     owner: Option<files::Owner>,
 ) -> Result<(), Failure> {
     let write = || {
-        let (directory, name) = files::Handle::create_folder_of(path, None)?;
+        let (directory, name) = files::Handle::create_directory_of(path, None)?;
         let path = directory.path().join(name);
         let mut file = File::options()
             .write(true)

@@ -34,12 +34,12 @@ pub(super) fn print_schema() -> Result<(), ErrorReport> {
     print(&format!("{:#}\n", config::schema()))
 }
 
-pub(super) fn write_manual(folder: &Path) -> Result<(), ErrorReport> {
-    write_pages(folder).map_err(|error| {
+pub(super) fn write_manual(directory: &Path) -> Result<(), ErrorReport> {
+    write_pages(directory).map_err(|error| {
         Failure::new(
             format!(
                 "cannot write the manual pages to `{}`: {error}",
-                folder.display()
+                directory.display()
             ),
             "name a directory in which you may create files",
         )
@@ -47,9 +47,9 @@ pub(super) fn write_manual(folder: &Path) -> Result<(), ErrorReport> {
     Ok(())
 }
 
-fn write_pages(folder: &Path) -> io::Result<()> {
-    let commands = folder.join("man1");
-    let files = folder.join("man5");
+fn write_pages(directory: &Path) -> io::Result<()> {
+    let commands = directory.join("man1");
+    let files = directory.join("man5");
     fs::create_dir_all(&commands)?;
     fs::create_dir_all(&files)?;
     let mut program = Arguments::command();
@@ -60,12 +60,12 @@ fn write_pages(folder: &Path) -> io::Result<()> {
 
 /// Writes the pages of a command and of those below it. The end of its help becomes the description
 /// and the examples.
-fn write_command_pages(command: &Command, folder: &Path) -> io::Result<()> {
+fn write_command_pages(command: &Command, directory: &Path) -> io::Result<()> {
     for below in command
         .get_subcommands()
         .filter(|below| !below.is_hide_set())
     {
-        write_command_pages(below, folder)?;
+        write_command_pages(below, directory)?;
     }
     let [about, help] = [command.get_about(), command.get_after_help()]
         .map(|text| text.map(ToString::to_string).unwrap_or_default());
@@ -95,7 +95,7 @@ fn write_command_pages(command: &Command, folder: &Path) -> io::Result<()> {
         bold("chinthe.toml"),
         roman("(5)"),
     ]);
-    let mut file = fs::File::create(folder.join(start.get_filename()))?;
+    let mut file = fs::File::create(directory.join(start.get_filename()))?;
     start.render(&mut file)?;
     end.to_writer(&mut file)
 }

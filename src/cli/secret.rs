@@ -102,11 +102,11 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
         write_like(&path, &second, &new).map_err(cannot_write)?;
         reload()?;
         wait_for_all(&target, "accept", |ids| ids.contains(&id))?;
-        change_folder_of(&path, exchange_with_next).map_err(cannot_write)?;
+        change_directory_of(&path, exchange_with_next).map_err(cannot_write)?;
         reload()?;
     }
     wait_for_all(&target, "use", |ids| ids.first() == Some(&id))?;
-    change_folder_of(&second, remove_if_present).map_err(cannot_write)?;
+    change_directory_of(&second, remove_if_present).map_err(cannot_write)?;
     reload()?;
     print(&format!(
         "all running nodes use the secret {id:08x}; this node accepts no other\n"
@@ -134,7 +134,7 @@ fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(
 /// half-written file.
 fn write_like(model: &Path, path: &Path, secret: &Secret) -> io::Result<()> {
     let model = files::open(model)?.metadata()?;
-    change_folder_of(path, |path| {
+    change_directory_of(path, |path| {
         let unfinished = path.with_extension("unfinished");
         remove_if_present(&unfinished)?;
         let mut file = File::options()
@@ -161,10 +161,13 @@ fn exchange_with_next(path: &Path) -> io::Result<()> {
 
 /// Calls `change` with a path of `file` that no other user can redirect. The other nodes rely on
 /// each step, so the change is written to the disk.
-fn change_folder_of(file: &Path, change: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    let (folder, name) = files::Handle::folder_of(file)?;
-    change(&folder.path().join(name))?;
-    File::open(folder.path())?.sync_all()
+fn change_directory_of(
+    file: &Path,
+    change: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let (directory, name) = files::Handle::directory_of(file)?;
+    change(&directory.path().join(name))?;
+    File::open(directory.path())?.sync_all()
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

@@ -23,7 +23,7 @@ use rustix::process::geteuid;
 /// The most links in one path, as in Linux.
 const MOST_LINKS: usize = 40;
 /// The permissions of a created directory.
-const FOLDER_MODE: u32 = 0o755;
+const DIRECTORY_MODE: u32 = 0o755;
 
 /// The ids of a user and a group.
 pub type Owner = (u32, u32);
@@ -53,27 +53,27 @@ impl Handle {
     }
 
     /// The directory that contains `file`, and the name of `file` in it.
-    pub fn folder_of(file: &Path) -> io::Result<(Self, &OsStr)> {
-        let (folder, name) = split(file)?;
-        Ok((Self::of(folder)?, name))
+    pub fn directory_of(file: &Path) -> io::Result<(Self, &OsStr)> {
+        let (directory, name) = split(file)?;
+        Ok((Self::of(directory)?, name))
     }
 
-    /// Like [`folder_of`](Self::folder_of), but creates missing directories. If the last one is
-    /// new, `owner` gets it.
-    pub fn create_folder_of(file: &Path, owner: Option<Owner>) -> io::Result<(Self, &OsStr)> {
+    /// Like [`directory_of`](Self::directory_of), but creates missing directories. If the last one
+    /// is new, `owner` gets it.
+    pub fn create_directory_of(file: &Path, owner: Option<Owner>) -> io::Result<(Self, &OsStr)> {
         let (path, name) = split(file)?;
         let mut is_new = false;
-        let (folder, _) = resolve(path, |parent, name| {
-            mkdirat(&parent.0, name, Mode::from_raw_mode(FOLDER_MODE))?;
-            let folder = parent.entry(name, FileType::Directory)?;
-            folder.set_mode(FOLDER_MODE)?;
+        let (directory, _) = resolve(path, |parent, name| {
+            mkdirat(&parent.0, name, Mode::from_raw_mode(DIRECTORY_MODE))?;
+            let directory = parent.entry(name, FileType::Directory)?;
+            directory.set_mode(DIRECTORY_MODE)?;
             is_new = true;
-            Ok(folder)
+            Ok(directory)
         })?;
         if is_new {
-            folder.set_owner(owner)?;
+            directory.set_owner(owner)?;
         }
-        Ok((folder, name))
+        Ok((directory, name))
     }
 
     /// The entry of this directory. Fails if it has another type, or is a link.
@@ -127,9 +127,10 @@ impl Handle {
             Mode::empty(),
         )?;
         let opened = fstat(&entry)?;
-        let folder = fstat(&self.0)?;
+        let directory = fstat(&self.0)?;
         let is_same = (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino);
-        let is_planted = may_be_planted(&named, &folder) || !is_same && is_open_to_others(&folder);
+        let is_planted =
+            may_be_planted(&named, &directory) || !is_same && is_open_to_others(&directory);
         if !is_planted || !geteuid().is_root() {
             return Ok(Self(entry));
         }
@@ -142,16 +143,16 @@ impl Handle {
 }
 
 /// Whether `entry` is a link by which a user other than root could choose a file of another user.
-fn may_be_planted(entry: &Stat, folder: &Stat) -> bool {
+fn may_be_planted(entry: &Stat, directory: &Stat) -> bool {
     match FileType::from_raw_mode(entry.st_mode) {
-        FileType::Symlink => is_other_user(entry.st_uid) || is_other_user(folder.st_uid),
+        FileType::Symlink => is_other_user(entry.st_uid) || is_other_user(directory.st_uid),
         FileType::Directory => false,
-        _ => entry.st_nlink > 1 && is_open_to_others(folder),
+        _ => entry.st_nlink > 1 && is_open_to_others(directory),
     }
 }
 
-fn is_open_to_others(folder: &Stat) -> bool {
-    is_other_user(folder.st_uid) || folder.st_mode & 0o022 != 0
+fn is_open_to_others(directory: &Stat) -> bool {
+    is_other_user(directory.st_uid) || directory.st_mode & 0o022 != 0
 }
 
 fn is_other_user(user: u32) -> bool {
@@ -285,25 +286,25 @@ mod tests {
     }
 
     #[test]
-    fn root_follows_no_link_in_the_folder_of_another_user() {
+    fn root_follows_no_link_in_the_directory_of_another_user() {
         let tree = Tree::new("theirs");
         if !geteuid().is_root() || lchown(tree.0.join("theirs"), Some(OTHER_USER), None).is_err() {
-            return println!("skipped: only root can give a folder to another user");
+            return println!("skipped: only root can give a directory to another user");
         }
         fs::write(tree.0.join("theirs/plain"), "plain").unwrap();
         symlink("../private/file", tree.0.join("theirs/to_file")).unwrap();
-        symlink("../private", tree.0.join("theirs/to_folder")).unwrap();
+        symlink("../private", tree.0.join("theirs/to_directory")).unwrap();
         fs::hard_link(tree.0.join("private/file"), tree.0.join("theirs/hard")).unwrap();
         assert_eq!(tree.read("theirs/plain").as_deref(), Ok("plain"));
-        for path in ["theirs/to_file", "theirs/to_folder/file", "theirs/hard"] {
+        for path in ["theirs/to_file", "theirs/to_directory/file", "theirs/hard"] {
             assert_eq!(
                 tree.read(path),
                 Err(io::ErrorKind::PermissionDenied),
                 "{path}"
             );
         }
-        let socket = tree.0.join("theirs/to_folder/new/admin.sock");
-        assert!(Handle::create_folder_of(&socket, Some((OTHER_USER, OTHER_USER))).is_err());
+        let socket = tree.0.join("theirs/to_directory/new/admin.sock");
+        assert!(Handle::create_directory_of(&socket, Some((OTHER_USER, OTHER_USER))).is_err());
         assert!(!tree.0.join("private/new").exists());
     }
 }

@@ -76,7 +76,7 @@ mod tests {
         fn new(name: &str, content: &[u8]) -> Self {
             let path = std::env::temp_dir()
                 .join(format!("chinthe-load-{name}-{}.toml", std::process::id()));
-            fs::write(&path, content).expect("the temp folder takes a file");
+            fs::write(&path, content).expect("the temp directory takes a file");
             Self(path)
         }
     }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_a_missing_file_or_a_folder_has_a_hint() {
+    fn the_error_for_a_missing_file_or_a_directory_has_a_hint() {
         let missing = error_of(Path::new("/nonexistent/chinthe.toml"));
         assert!(
             missing.starts_with(

@@ -147,25 +147,25 @@ mod tests {
     use crate::{example, parse};
     use std::fs::{self, Permissions};
 
-    struct Folder(PathBuf);
+    struct Directory(PathBuf);
 
-    impl Folder {
+    impl Directory {
         fn new(name: &str) -> Self {
             let path =
                 std::env::temp_dir().join(format!("chinthe-secret-{name}-{}", std::process::id()));
-            fs::create_dir_all(&path).expect("the temp folder takes a folder");
+            fs::create_dir_all(&path).expect("the temp directory takes a directory");
             Self(path)
         }
 
         fn file(&self, content: &[u8], mode: u32) -> PathBuf {
             let path = self.0.join("secret");
-            fs::write(&path, content).expect("the folder takes a file");
+            fs::write(&path, content).expect("the directory takes a file");
             fs::set_permissions(&path, Permissions::from_mode(mode)).expect("the file is ours");
             path
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for Directory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -173,8 +173,8 @@ mod tests {
 
     #[test]
     fn surrounding_white_space_is_not_part_of_the_secret() {
-        let folder = Folder::new("good");
-        let path = folder.file(b"\n  0123456789abcdef0123456789abcdef \n", 0o600);
+        let directory = Directory::new("good");
+        let path = directory.file(b"\n  0123456789abcdef0123456789abcdef \n", 0o600);
         let secret = read_secret(&path).expect("it is long enough");
         assert_eq!(secret.as_bytes(), b"0123456789abcdef0123456789abcdef");
         assert_eq!(format!("{secret:?}"), "Secret(32 bytes)");
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn a_file_that_others_can_read_is_refused() {
-        let folder = Folder::new("open");
+        let directory = Directory::new("open");
         for mode in [0o640, 0o604, 0o620, 0o601] {
-            let path = folder.file(&[b'x'; 64], mode);
+            let path = directory.file(&[b'x'; 64], mode);
             let error = read_secret(&path).expect_err("others have access");
             assert!(
                 error
@@ -197,19 +197,19 @@ mod tests {
 
     #[test]
     fn a_short_a_long_and_a_missing_secret_have_different_errors() {
-        let folder = Folder::new("sizes");
+        let directory = Directory::new("sizes");
         let short =
-            read_secret(&folder.file(b"   mylittlesecret   \n", 0o600)).expect_err("14 bytes");
+            read_secret(&directory.file(b"   mylittlesecret   \n", 0o600)).expect_err("14 bytes");
         assert!(short.message.contains("has 14 bytes, but needs"));
-        let long = read_secret(&folder.file(&vec![b'x'; 70_000], 0o400)).expect_err("too long");
+        let long = read_secret(&directory.file(&vec![b'x'; 70_000], 0o400)).expect_err("too long");
         assert!(long.message.contains("has more than"));
-        let missing = read_secret(&folder.0.join("none")).expect_err("no file");
+        let missing = read_secret(&directory.0.join("none")).expect_err("no file");
         assert!(
             missing
                 .hint
                 .is_some_and(|hint| hint.contains("create it with"))
         );
-        let directory = read_secret(&folder.0).expect_err("a folder");
+        let directory = read_secret(&directory.0).expect_err("a directory");
         assert!(directory.message.starts_with("can't read the secret"));
     }
 

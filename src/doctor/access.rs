@@ -169,21 +169,21 @@ fn check_files(case: &Case, unit: &Unit, view: &View<'_>) -> Vec<Finding> {
             .iter()
             .filter_map(|file| view.try_use("the client certificate of a check", file, Use::Read)),
     );
-    if let Some(folder) = admin
+    if let Some(directory) = admin
         .socket
         .as_deref()
         .and_then(Path::parent)
-        .filter(|folder| !unit.provides(folder))
+        .filter(|directory| !unit.provides(directory))
     {
         let what = "the directory of `admin.socket`";
-        findings.extend(if unit.protects(folder) {
-            let message = format!("{what}, `{}`, is read-only in the systemd unit", folder.display());
+        findings.extend(if unit.protects(directory) {
+            let message = format!("{what}, `{}`, is read-only in the systemd unit", directory.display());
             Some(Finding::error(
                 message,
                 "use /run/chinthe, or add the directory to `ReadWritePaths` with `systemctl edit chinthe`",
             ))
         } else {
-            view.try_use(what, folder, Use::Create)
+            view.try_use(what, directory, Use::Create)
         });
     }
     findings
@@ -279,12 +279,12 @@ impl View<'_> {
             return Some(self.absolute(Path::new(name)))
                 .filter(|file| !matches!(file.try_exists(), Ok(false)));
         }
-        let folders = self
+        let directories = self
             .unit
             .map(Unit::search_path)
             .or_else(|| env::var("PATH").ok())?;
-        env::split_paths(&folders)
-            .map(|folder| folder.join(name))
+        env::split_paths(&directories)
+            .map(|directory| directory.join(name))
             .find(|file| file.is_file())
     }
 
@@ -332,7 +332,7 @@ impl View<'_> {
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied)
         };
         let tried = if purpose == Use::Create {
-            file.ancestors().find(|folder| folder.exists())?
+            file.ancestors().find(|directory| directory.exists())?
         } else {
             &file
         };
@@ -343,14 +343,14 @@ impl View<'_> {
         let closed = [&file, &target].into_iter().find_map(|path| {
             path.ancestors()
                 .skip(1)
-                .filter(|folder| is_denied(folder, Access::EXEC_OK))
+                .filter(|directory| is_denied(directory, Access::EXEC_OK))
                 .last()
         });
         let hint = match closed {
-            Some(folder) => {
+            Some(directory) => {
                 format!(
                     "the user can't enter a directory above it: `chmod a+x {}`",
-                    folder.display()
+                    directory.display()
                 )
             }
             None => format!("`{repair} {shown}`"),

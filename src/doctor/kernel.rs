@@ -57,18 +57,18 @@ fn check_clock() -> Finding {
 /// The limits of the running daemon, or else of its systemd unit, or else of this shell.
 fn check_limits(case: &Case) -> Vec<Finding> {
     let daemon = case.status.as_ref().and_then(|_| daemon_process(case));
-    let files_of = |folder: &str| {
+    let files_of = |directory: &str| {
         limit(
-            &fs::read_to_string(format!("{folder}/limits")).ok()?,
+            &fs::read_to_string(format!("{directory}/limits")).ok()?,
             "Max open files",
         )
     };
     let (owner, files, has_realtime) =
         match (daemon.map(|process| format!("/proc/{process}")), &case.unit) {
-            (Some(folder), _) => (
+            (Some(directory), _) => (
                 "the daemon",
-                files_of(&folder),
-                Some(has_realtime_thread(&folder)),
+                files_of(&directory),
+                Some(has_realtime_thread(&directory)),
             ),
             (None, Some(unit)) => (
                 "the systemd unit",
@@ -131,8 +131,8 @@ fn daemon_process(case: &Case) -> Option<i32> {
     Some(process.as_raw_nonzero().get())
 }
 
-fn has_realtime_thread(folder: &str) -> bool {
-    let threads = fs::read_dir(format!("{folder}/task"))
+fn has_realtime_thread(directory: &str) -> bool {
+    let threads = fs::read_dir(format!("{directory}/task"))
         .into_iter()
         .flatten()
         .flatten();

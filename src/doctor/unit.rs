@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 const NAME: &str = "chinthe.service";
 /// The directories with units. An earlier one overrides a later one.
-const FOLDERS: [&str; 6] = [
+const DIRECTORIES: [&str; 6] = [
     "/etc/systemd/system.control",
     "/etc/systemd/system",
     "/run/systemd/system",
@@ -34,13 +34,13 @@ pub(super) struct Unit(BTreeMap<String, Vec<String>>);
 impl Unit {
     /// `None` if no unit is installed, or if it is masked.
     pub(super) fn read() -> Option<Self> {
-        let mut text = FOLDERS
+        let mut text = DIRECTORIES
             .iter()
-            .find_map(|folder| fs::read_to_string(Path::new(folder).join(NAME)).ok())?;
-        let entries = FOLDERS
+            .find_map(|directory| fs::read_to_string(Path::new(directory).join(NAME)).ok())?;
+        let entries = DIRECTORIES
             .iter()
             .rev()
-            .filter_map(|folder| fs::read_dir(format!("{folder}/{NAME}.d")).ok());
+            .filter_map(|directory| fs::read_dir(format!("{directory}/{NAME}.d")).ok());
         let drop_ins: BTreeMap<_, _> = entries
             .flatten()
             .flatten()
@@ -166,13 +166,18 @@ impl Unit {
         [path.to_owned(), path.canonicalize().unwrap_or_default()]
             .iter()
             .find_map(|path| {
-                let is_inside =
-                    |setting| self.paths(setting).any(|folder| path.starts_with(folder));
+                let is_inside = |setting| {
+                    self.paths(setting)
+                        .any(|directory| path.starts_with(directory))
+                };
                 if is_inside("BindPaths") || is_inside("BindReadOnlyPaths") {
                     return None;
                 }
-                let hiding = HIDING.iter().find(|(setting, folders)| {
-                    self.is_on(setting) && folders.iter().any(|folder| path.starts_with(folder))
+                let hiding = HIDING.iter().find(|(setting, directories)| {
+                    self.is_on(setting)
+                        && directories
+                            .iter()
+                            .any(|directory| path.starts_with(directory))
                 });
                 hiding
                     .map(|(setting, _)| *setting)
@@ -198,7 +203,7 @@ impl Unit {
     pub(super) fn protects(&self, path: &Path) -> bool {
         let mut writable = self.paths("ReadWritePaths").chain(self.paths("BindPaths"));
         self.value("ProtectSystem") == Some("strict")
-            && !writable.any(|folder| path.starts_with(folder))
+            && !writable.any(|directory| path.starts_with(directory))
     }
 }
 

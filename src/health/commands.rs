@@ -112,7 +112,7 @@ pub fn writable_file(command: &[String]) -> Option<PathBuf> {
     } else {
         let path = env::var_os("PATH")?;
         env::split_paths(&path)
-            .map(|folder| folder.join(program))
+            .map(|directory| directory.join(program))
             .find(|file| file.is_file())?
     };
     let scripts = arguments
@@ -120,22 +120,22 @@ pub fn writable_file(command: &[String]) -> Option<PathBuf> {
         .map(PathBuf::from)
         .filter(|file| file.is_absolute() && is_script(file));
     iter::once(program).chain(scripts).find_map(|file| {
-        // The target of a link counts, and the folders above it.
+        // The target of a link counts, and the directories above it.
         let file = file.canonicalize().ok()?;
         let is_writable = is_writable_by(&file, 0o022);
-        let folder = file
+        let directory = file
             .ancestors()
             .skip(1)
-            .find(|folder| is_writable_by(folder, 0o002));
+            .find(|directory| is_writable_by(directory, 0o002));
         if is_writable {
             Some(file.clone())
         } else {
-            folder.map(Path::to_owned)
+            directory.map(Path::to_owned)
         }
     })
 }
 
-/// Whether a file, or a folder in which users can replace each other's files, has one of these
+/// Whether a file, or a directory in which users can replace each other's files, has one of these
 /// permissions.
 fn is_writable_by(path: &Path, permissions: u32) -> bool {
     const STICKY: u32 = 0o1000;

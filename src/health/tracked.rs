@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_endless_file_counts_as_0_an_empty_one_has_no_result_and_a_folder_fails() {
+    fn a_missing_or_endless_file_counts_as_0_an_empty_one_has_no_result_and_a_directory_fails() {
         assert_eq!(check_file(Path::new("/nonexistent")), Some(Ok(())));
         assert_eq!(check_file(Path::new("/dev/zero")), Some(Ok(())));
         assert_eq!(check_file(Path::new("/dev/null")), None);

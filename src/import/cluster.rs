@@ -205,7 +205,7 @@ fn node_names(
             .map(|report| report.locate(0).0)
     };
     let by_file: Vec<String> = paths().map(name_from_file).collect();
-    let by_folder: Vec<String> = paths().filter_map(name_from_folder).collect();
+    let by_directory: Vec<String> = paths().filter_map(name_from_directory).collect();
     let by_number: Vec<String> = (1..=nodes.len())
         .map(|number| format!("node{number}"))
         .collect();
@@ -219,7 +219,7 @@ fn node_names(
     }
     let is_distinct =
         |names: &Vec<String>| names.iter().collect::<HashSet<_>>().len() == nodes.len();
-    let candidates = [wanted, by_file, by_folder, by_number];
+    let candidates = [wanted, by_file, by_directory, by_number];
     let names = candidates.into_iter().find(is_distinct).unwrap_or_default();
     for (index, (name, address)) in names.iter().zip(addresses).enumerate() {
         if nodes[index].instances.is_empty() {
@@ -247,7 +247,7 @@ fn name_from_file(path: &str) -> String {
     valid_name(name.strip_prefix("keepalived-").unwrap_or(name))
 }
 
-fn name_from_folder(path: &str) -> Option<String> {
+fn name_from_directory(path: &str) -> Option<String> {
     let name = Path::new(path).parent()?.file_name()?.to_str()?;
     is_name(name).then(|| name.to_owned())
 }

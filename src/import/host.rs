@@ -69,7 +69,7 @@ fn read_file(path: &str) -> Option<HostFile> {
     // The interpreter has to read a script.
     let needed = if is_script { 0o005 } else { 0o001 };
     let mode = metadata.permissions().mode();
-    let flaw = if mode & 0o022 != 0 || is_in_writable_folder(Path::new(path)) {
+    let flaw = if mode & 0o022 != 0 || is_in_writable_directory(Path::new(path)) {
         Some(WRITABLE)
     } else {
         (read.is_ok() && !is_script && !start.starts_with(b"\x7fELF")).then_some(NO_INTERPRETER)
@@ -87,11 +87,11 @@ fn read_file(path: &str) -> Option<HostFile> {
 }
 
 /// Whether every user can replace the file, or a directory above it. The sticky bit prevents that.
-fn is_in_writable_folder(file: &Path) -> bool {
-    let is_writable = |folder: &Path| {
-        folder
+fn is_in_writable_directory(file: &Path) -> bool {
+    let is_writable = |directory: &Path| {
+        directory
             .metadata()
-            .is_ok_and(|folder| folder.permissions().mode() & 0o1002 == 0o002)
+            .is_ok_and(|directory| directory.permissions().mode() & 0o1002 == 0o002)
     };
     file.canonicalize()
         .is_ok_and(|file| file.ancestors().skip(1).any(is_writable))

@@ -141,12 +141,12 @@ impl Builder {
                 backends: self.backends,
             });
         }
-        let folder = self.sandbox.folder();
+        let directory = self.sandbox.directory();
         let failed = LabError::system("prepare the lab's directory");
-        let machines = folder.join("machines");
+        let machines = directory.join("machines");
         for path in [
             machines.as_path(),
-            &folder.join("config"),
+            &directory.join("config"),
             Path::new(LOGS),
             Path::new(RUN),
         ] {
@@ -171,9 +171,9 @@ impl Builder {
         }
         let mut nodes = Vec::new();
         for (index, (name, address)) in node_names(self.nodes).into_iter().enumerate() {
-            let config = folder.join("config").join(format!("{name}.toml"));
+            let config = directory.join("config").join(format!("{name}.toml"));
             fs::write(&config, self.config_text(index)).map_err(failed)?;
-            let secret = folder.join(format!("{name}.secret"));
+            let secret = directory.join(format!("{name}.secret"));
             write_secret(&secret, &secret_text).map_err(failed)?;
             let launch = Launch {
                 program: self.program.clone(),

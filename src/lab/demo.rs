@@ -149,7 +149,10 @@ impl Demo<'_> {
         let began = Instant::now();
         let before = self.priority("ha1")?;
         fs::write(
-            self.lab.machine("ha1")?.run_folder().join(DEMO_CHECK_FILE),
+            self.lab
+                .machine("ha1")?
+                .run_directory()
+                .join(DEMO_CHECK_FILE),
             "1",
         )
         .map_err(LabError::system("write the file of the check"))?;

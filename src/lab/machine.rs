@@ -103,15 +103,15 @@ impl Switch {
 }
 
 impl Machine {
-    /// Creates a machine and connects it. It gets a directory in `folder`, which it sees as
+    /// Creates a machine and connects it. It gets a directory in `directory`, which it sees as
     /// `/run/chinthe`.
     pub(super) fn create(
         name: &str,
         address: Ipv4Addr,
-        folder: &Path,
+        directory: &Path,
         switch: &Rc<Switch>,
     ) -> Result<Self, LabError> {
-        let run = folder.join(name);
+        let run = directory.join(name);
         let inside = Inside::boot(name, address, &run, switch)?;
         Ok(Self {
             name: name.into(),
@@ -143,7 +143,7 @@ impl Machine {
     }
 
     /// The path outside of the machine of the directory that it sees as `/run/chinthe`.
-    pub fn run_folder(&self) -> &Path {
+    pub fn run_directory(&self) -> &Path {
         &self.run
     }
 

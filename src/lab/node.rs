@@ -328,7 +328,7 @@ impl Node {
 
     /// The path of the daemon's admin socket, outside of its machine.
     pub(super) fn admin_socket(&self) -> PathBuf {
-        self.machine.run_folder().join(SOCKET)
+        self.machine.run_directory().join(SOCKET)
     }
 
     /// The body of the daemon's answer to `GET path`. An error if the status is not 200.

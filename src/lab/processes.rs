@@ -87,18 +87,18 @@ fn all() -> Vec<Process> {
     entries
         .flatten()
         .filter_map(|entry| {
-            let folder = entry.path();
+            let directory = entry.path();
             let listed_as = entry.file_name().to_str()?.parse().ok()?;
-            if fs::read_link(folder.join("ns/pid")).ok() != own {
+            if fs::read_link(directory.join("ns/pid")).ok() != own {
                 return None;
             }
-            read(listed_as, &folder)
+            read(listed_as, &directory)
         })
         .collect()
 }
 
-fn read(listed_as: RawPid, folder: &Path) -> Option<Process> {
-    let status = fs::read_to_string(folder.join("status")).ok()?;
+fn read(listed_as: RawPid, directory: &Path) -> Option<Process> {
+    let status = fs::read_to_string(directory.join("status")).ok()?;
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
     let parent = field("PPid:")?.trim().parse().ok()?;
     // The ids from the outermost to the innermost namespace.

@@ -29,7 +29,7 @@ use super::preflight::{UNSHARE, explain};
 use super::signals::Signals;
 
 /// The directory of the sandbox's files, in a file system in memory that only the sandbox sees.
-const FOLDER: &str = "/run/lab";
+const DIRECTORY: &str = "/run/lab";
 
 /// The mount options of that file system. 256 MB are enough for the logs of some dozens of nodes.
 const MOUNT_OPTIONS: &std::ffi::CStr = c"mode=0755,size=256m";
@@ -110,8 +110,8 @@ impl Sandbox {
     }
 
     /// The directory for the lab's files.
-    pub fn folder(&self) -> &'static Path {
-        Path::new(FOLDER)
+    pub fn directory(&self) -> &'static Path {
+        Path::new(DIRECTORY)
     }
 }
 
@@ -161,7 +161,7 @@ fn mount_files() -> Result<(), LabError> {
         MOUNT_OPTIONS,
     )
     .map_err(failed("mount a tmpfs on /run"))?;
-    fs::create_dir(FOLDER).map_err(LabError::system("create the lab's directory"))
+    fs::create_dir(DIRECTORY).map_err(LabError::system("create the lab's directory"))
 }
 
 #[allow(unsafe_code)]

@@ -1,7 +1,7 @@
 // Judges the boards by Grafana's own types and units: every key, enumeration and type is one that it knows, and
 // nothing is missing that it would fill in by itself, so that a board that was imported and saved is the same file.
 //
-//   node tests/dashboards/check.mjs        (after `npm ci` in that folder)
+//   node tests/dashboards/check.mjs        (after `npm ci` in that directory)
 
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';

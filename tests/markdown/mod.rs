@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// A Markdown file.
 pub(crate) struct Page {
-    /// From the top folder.
+    /// From the top directory.
     pub(crate) path: PathBuf,
     /// The text outside of code blocks.
     prose: String,
@@ -17,20 +17,20 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// All pages, except those in the folders of builds and of other programs.
+    /// All pages, except those in the directories of builds and of other programs.
     pub(crate) fn all() -> Vec<Self> {
         let mut pages = Vec::new();
-        let mut folders = vec![PathBuf::from(".")];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).expect("the folder is readable") {
-                let entry = entry.expect("the folder is readable");
+        let mut directories = vec![PathBuf::from(".")];
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).expect("the directory is readable") {
+                let entry = entry.expect("the directory is readable");
                 let path = entry.path();
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     let is_hidden = name.starts_with('.') && name != ".github";
                     let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
                     if !is_hidden && !is_built && name != "node_modules" {
-                        folders.push(path);
+                        directories.push(path);
                     }
                 } else if path.extension().is_some_and(|ending| ending == "md") {
                     let text = fs::read_to_string(&path).expect("the page is text");

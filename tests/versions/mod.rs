@@ -1,7 +1,7 @@
 //! The promises of `config/guide/compatibility.md`: this program accepts the stored examples of
 //! each version.
 //!
-//! `README.md` in this folder describes the files.
+//! `README.md` in this directory describes the files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,16 +20,16 @@ use chinthe_report::telemetry::VOCABULARY;
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Route};
 use chinthe_wire::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
 
-const FOLDER: &str = "tests/versions";
+const DIRECTORY: &str = "tests/versions";
 
 /// The path and the text of this file in the directory of each version. 0.2.0 was never published,
 /// and has no messages.
 fn stored(name: &str) -> Vec<(String, String)> {
-    let entries = fs::read_dir(FOLDER)
-        .expect("a folder")
+    let entries = fs::read_dir(DIRECTORY)
+        .expect("a directory")
         .map(|entry| entry.expect("an entry").path());
-    let read = |folder: PathBuf| {
-        let path = folder.join(name).display().to_string();
+    let read = |directory: PathBuf| {
+        let path = directory.join(name).display().to_string();
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         (path, text)
     };
@@ -39,10 +39,11 @@ fn stored(name: &str) -> Vec<(String, String)> {
 }
 
 /// Asserts that each stored line has a present one with the same two first words, and with all its
-/// other words. Also writes the present lines beside the build, for the folder of the next version.
+/// other words. Also writes the present lines beside the build, for the directory of the next
+/// version.
 fn assert_lines_are_kept(name: &str, present: &[String]) {
     let fresh = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    fs::write(&fresh, present.join("\n") + "\n").expect("the build's folder is writable");
+    fs::write(&fresh, present.join("\n") + "\n").expect("the build's directory is writable");
     let is_kept = |old: &str| {
         let mut same = present
             .iter()
@@ -71,8 +72,8 @@ fn the_present_version_has_stored_examples_and_a_section_in_the_changelog() {
         ".0"
     );
     assert!(
-        Path::new(FOLDER).join(version).is_dir(),
-        "follow {FOLDER}/README.md for {version}"
+        Path::new(DIRECTORY).join(version).is_dir(),
+        "follow {DIRECTORY}/README.md for {version}"
     );
     assert!(include_str!("../../CHANGELOG.md").contains(concat!(
         "\n## [",

@@ -498,11 +498,11 @@ fn add_tls(
     let Some(file) = server.parameters.value("crt") else {
         return Ok(());
     };
-    let folder = surroundings
+    let directory = surroundings
         .global("crt-base")
         .filter(|_| !file.starts_with('/'));
-    let file = folder.map_or(file.to_owned(), |folder| {
-        format!("{}/{file}", folder.trim_end_matches('/'))
+    let file = directory.map_or(file.to_owned(), |directory| {
+        format!("{}/{file}", directory.trim_end_matches('/'))
     });
     if !file.starts_with('/') || !check.set(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
         return Err(("crt", "chinthe needs the file's whole path"));

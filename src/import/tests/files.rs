@@ -1,8 +1,8 @@
 //! Real files: where the import is complete, the result has the listeners, servers, check targets
 //! and VIPs of the file.
 //!
-//! The files are read here in a second, simple way. `CHINTHE_CORPUS` can name a folder with further
-//! `*.cfg` and `*.conf` files.
+//! The files are read here in a second, simple way. `CHINTHE_CORPUS` can name a directory with
+//! further `*.cfg` and `*.conf` files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use chinthe_config::{Config, HealthCheckKind};
 use chinthe_import::{Imported, Severity};
 
-fn files_below(folder: &Path) -> Vec<PathBuf> {
+fn files_below(directory: &Path) -> Vec<PathBuf> {
     let entries =
-        fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    let paths = entries.map(|entry| entry.expect("the folder is readable").path());
+        fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    let paths = entries.map(|entry| entry.expect("the directory is readable").path());
     paths
         .flat_map(|path| {
             if path.is_dir() {
@@ -29,12 +29,12 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
 #[test]
 fn a_complete_import_has_the_listeners_servers_check_targets_and_vips_of_its_file() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures");
-    let folders = [fixtures]
+    let directories = [fixtures]
         .into_iter()
         .chain(std::env::var_os("CHINTHE_CORPUS").map(PathBuf::from));
-    for folder in folders {
+    for directory in directories {
         let mut compared = 0;
-        for path in files_below(&folder) {
+        for path in files_below(&directory) {
             let text = String::from_utf8_lossy(&fs::read(&path).expect("the file is readable"))
                 .into_owned();
             let file = [(path.display().to_string(), text.clone())];
@@ -65,9 +65,9 @@ fn a_complete_import_has_the_listeners_servers_check_targets_and_vips_of_its_fil
         assert!(
             compared > 0,
             "no file below {} is imported completely",
-            folder.display()
+            directory.display()
         );
-        eprintln!("{compared} files below {}", folder.display());
+        eprintln!("{compared} files below {}", directory.display());
     }
 }
 

@@ -94,7 +94,7 @@ fn the_files_of_the_post_become_config_post_toml() {
     let imported = import_post();
     if imported.toml != include_str!("../../../config/post.toml") {
         let new = std::env::temp_dir().join("chinthe-post.toml");
-        std::fs::write(&new, &imported.toml).expect("the temporary folder is writable");
+        std::fs::write(&new, &imported.toml).expect("the temporary directory is writable");
         panic!(
             "config/post.toml is out of date; the new text is in {}",
             new.display()
@@ -2075,7 +2075,7 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
         (number, "0\n", 0o666, None),
         (number, "0\n", 0o600, Some("may read")),
     ] {
-        std::fs::write(&path, content).expect("the temporary folder is writable");
+        std::fs::write(&path, content).expect("the temporary directory is writable");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
             .expect("the file is ours");
         let text = text

@@ -83,7 +83,7 @@ impl SocketListener {
     /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file
     /// is gone.
     pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
-        let (folder, name) = Handle::folder_of(path)?;
+        let (folder, name) = Handle::directory_of(path)?;
         let file = folder.entry(name, FileType::Socket)?;
         file.set_owner(owner)?;
         Ok(Self {
@@ -137,7 +137,7 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
         ));
     }
     // The server needs a folder of its own to remove the socket's file.
-    let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
+    let (folder, name) = Handle::create_directory_of(path, owner).map_err(failed)?;
     let destination = folder.path().join(name);
     match fs::symlink_metadata(&destination) {
         Ok(file) if !file.file_type().is_socket() => {

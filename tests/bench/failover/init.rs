@@ -73,7 +73,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 async fn live() -> Result<(), Box<dyn Error>> {
-    // The machine's folder, so that the logs can be read from outside.
+    // The machine's directory, so that the logs can be read from outside.
     mount_bind("/run/chinthe", "/run")?;
     fs::create_dir_all("/run/haproxy")?;
     let mut children = signal(SignalKind::child())?;

@@ -21,7 +21,7 @@ pub(crate) struct Options {
     pub(crate) jobs: usize,
     /// The longest fault.
     pub(crate) longest: Duration,
-    /// The folder for the logs of chinthe's nodes, with a file per run.
+    /// The directory for the logs of chinthe's nodes, with a file per run.
     pub(crate) logs: Option<PathBuf>,
     /// The file for the results as JSON.
     pub(crate) output: PathBuf,
@@ -144,10 +144,10 @@ fn each<T>(list: &str, one: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>
     list.split(',').map(one).collect()
 }
 
-/// Creates a folder.
+/// Creates a directory.
 fn directory(path: &str) -> Result<PathBuf, String> {
     std::fs::create_dir_all(path).map_err(|e| format!("{path}: {e}"))?;
-    // Absolute, because the runs have another working folder.
+    // Absolute, because the runs have another working directory.
     std::path::absolute(path).map_err(|e| format!("{path}: {e}"))
 }
 

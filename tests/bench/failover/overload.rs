@@ -180,7 +180,7 @@ fn processes_in(network: &Path) -> Vec<Pid> {
         .collect()
 }
 
-fn numbers_in(folder: impl AsRef<Path>) -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn numbers_in(directory: impl AsRef<Path>) -> impl Iterator<Item = i32> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }

@@ -16,16 +16,16 @@ use crate::record::Host;
 use crate::settings;
 use crate::sweep::PROBE;
 
-/// Folders of system programs, which are often not in the PATH of ordinary users.
+/// Directories of system programs, which are often not in the PATH of ordinary users.
 const FOR_ROOT: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
-/// PATH with these folders.
+/// PATH with these directories.
 pub(crate) fn path() -> OsString {
     let usual = env::var_os("PATH").unwrap_or_default();
     let all: Vec<PathBuf> = env::split_paths(&usual)
         .chain(FOR_ROOT.map(PathBuf::from))
         .collect();
-    // The folders come from PATH, so they contain no colon.
+    // The directories come from PATH, so they contain no colon.
     env::join_paths(all).unwrap_or(usual)
 }
 
@@ -92,7 +92,7 @@ const HAPROXY: (&str, &str) = ("haproxy", "haproxy");
 const UNSHARE: (&str, &str) = ("unshare", "util-linux");
 
 fn missing(program: &str, package: &str) -> Option<String> {
-    let found = env::split_paths(&path()).any(|folder| folder.join(program).is_file());
+    let found = env::split_paths(&path()).any(|directory| directory.join(program).is_file());
     (!found).then(|| format!("there is no {program} here: apt-get install {package}"))
 }
 

@@ -139,7 +139,7 @@ impl Rival {
 
     /// The number of keepalived's transitions to MASTER.
     pub(crate) fn takeovers(&self, machine: &Machine) -> u64 {
-        let log = fs::read(machine.run_folder().join("keepalived.log")).unwrap_or_default();
+        let log = fs::read(machine.run_directory().join("keepalived.log")).unwrap_or_default();
         let latest = String::from_utf8_lossy(&log)
             .matches("Entering MASTER STATE")
             .count();
@@ -184,9 +184,9 @@ impl Life {
             doing: format!("start the programs of {}", machine.name()),
             source,
         };
-        let folder = machine.run_folder();
-        fs::write(folder.join("keepalived.conf"), &files.keepalived).map_err(failed)?;
-        fs::write(folder.join("haproxy.cfg"), &files.haproxy).map_err(failed)?;
+        let directory = machine.run_directory();
+        fs::write(directory.join("keepalived.conf"), &files.keepalived).map_err(failed)?;
+        fs::write(directory.join("haproxy.cfg"), &files.haproxy).map_err(failed)?;
         let program = std::env::current_exe().map_err(failed)?;
         let mut first = machine
             .command("unshare")

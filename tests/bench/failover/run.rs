@@ -22,7 +22,7 @@ const SHIFT: f64 = 0.618_034;
 /// The time of stalls before a power-off.
 const STALLS_BEFORE: Duration = Duration::from_secs(4);
 
-/// The variable with the folder for the nodes' logs.
+/// The variable with the directory for the nodes' logs.
 pub(crate) const LOGS: &str = "CHINTHE_BENCH_LOGS";
 
 /// Runs it.

@@ -90,7 +90,7 @@ impl Contender {
 /// Whether a command exists.
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Reports a missing program, which is an error if all programs are required.
@@ -111,16 +111,16 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Starts a contender with so many threads and its files in `folder`.
+    /// Starts a contender with so many threads and its files in `directory`.
     pub(crate) fn start(
         contender: Contender,
         threads: usize,
         backends: &[SocketAddr],
-        folder: &Path,
+        directory: &Path,
     ) -> Result<Self> {
         let address = free_address()?;
-        let folder = folder.join(contender.name());
-        fs::create_dir_all(&folder)?;
+        let directory = directory.join(contender.name());
+        fs::create_dir_all(&directory)?;
         let command = match contender {
             Contender::Direct => {
                 let address = *backends.first().context("no backend")?;
@@ -130,36 +130,38 @@ impl Running {
                     child: None,
                 });
             }
-            Contender::Haproxy => haproxy(&["splice-auto"], threads, address, backends, &folder)?,
+            Contender::Haproxy => {
+                haproxy(&["splice-auto"], threads, address, backends, &directory)?
+            }
             Contender::HaproxySplice => haproxy(
                 &["splice-request", "splice-response"],
                 threads,
                 address,
                 backends,
-                &folder,
+                &directory,
             )?,
             Contender::Nginx => nginx(
                 ["", "", "tcp_nodelay on;"],
                 threads,
                 address,
                 backends,
-                &folder,
+                &directory,
             )?,
             Contender::Tokio => tokio(threads, address, backends)?,
-            Contender::Chinthe => chinthe(["", ""], 1, threads, address, backends, &folder)?,
+            Contender::Chinthe => chinthe(["", ""], 1, threads, address, backends, &directory)?,
             Contender::ChintheCubic => chinthe(
                 ["congestion_control = \"cubic\"", ""],
                 2,
                 threads,
                 address,
                 backends,
-                &folder,
+                &directory,
             )?,
             Contender::ChintheWith(number, option) => {
-                chinthe(["", option], number, threads, address, backends, &folder)?
+                chinthe(["", option], number, threads, address, backends, &directory)?
             }
         };
-        Self::spawn(contender, address, command, &folder)
+        Self::spawn(contender, address, command, &directory)
     }
 
     /// Starts nginx or chinthe as a proxy for UDP. nginx gets the configuration that is fastest for
@@ -169,11 +171,11 @@ impl Running {
         job: Job,
         threads: usize,
         backends: &[SocketAddr],
-        folder: &Path,
+        directory: &Path,
     ) -> Result<Self> {
         let address = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let folder = folder.join(contender.name());
-        fs::create_dir_all(&folder)?;
+        let directory = directory.join(contender.name());
+        fs::create_dir_all(&directory)?;
         let command = if contender == Contender::Nginx {
             // The usual setting for DNS ends a session with its reply. Clients that keep their
             // socket are faster without it.
@@ -187,22 +189,22 @@ impl Running {
                 threads,
                 address,
                 backends,
-                &folder,
+                &directory,
             )?
         } else {
             let service = "protocol = \"udp\"\ncheck = { type = \"none\" }";
-            chinthe(["", service], 1, threads, address, backends, &folder)?
+            chinthe(["", service], 1, threads, address, backends, &directory)?
         };
-        Self::spawn(contender, address, command, &folder)
+        Self::spawn(contender, address, command, &directory)
     }
 
     fn spawn(
         contender: Contender,
         address: SocketAddr,
         mut command: Command,
-        folder: &Path,
+        directory: &Path,
     ) -> Result<Self> {
-        let words = File::create(folder.join("words"))?;
+        let words = File::create(directory.join("words"))?;
         command
             .stdin(Stdio::null())
             .stdout(words.try_clone()?)
@@ -223,16 +225,16 @@ impl Running {
     }
 
     /// Waits until `serves` is true. The error has the contender's output, from its files in
-    /// `folder`.
+    /// `directory`.
     pub(crate) fn wait_until(
         &mut self,
         mut serves: impl FnMut() -> Result<bool>,
-        folder: &Path,
+        directory: &Path,
     ) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !serves()? {
             if !self.is_alive() || Instant::now() > deadline {
-                let words = fs::read_to_string(folder.join(self.contender.name()).join("words"));
+                let words = fs::read_to_string(directory.join(self.contender.name()).join("words"));
                 bail!(
                     "{} doesn't serve:\n{}",
                     self.contender.name(),
@@ -277,11 +279,11 @@ impl Drop for Running {
 pub(crate) fn wait_until_up(
     all: &mut [Running],
     mut turn: impl FnMut() -> Result<()>,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<()> {
     for running in all {
         let address = running.address;
-        running.wait_until(|| serves(address, &mut turn), folder)?;
+        running.wait_until(|| serves(address, &mut turn), directory)?;
     }
     Ok(())
 }
@@ -321,7 +323,7 @@ fn haproxy(
     threads: usize,
     address: SocketAddr,
     backends: &[SocketAddr],
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Command> {
     let options = lines(options.iter().map(|option| format!("    option {option}")));
     let servers = lines(
@@ -335,7 +337,7 @@ fn haproxy(
          defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{options}\
          listen web\n    bind {address}\n    balance roundrobin\n{servers}"
     );
-    let file = folder.join("haproxy.cfg");
+    let file = directory.join("haproxy.cfg");
     fs::write(&file, text)?;
     let mut command = Command::new("haproxy");
     command.arg("-db").arg("-f").arg(file);
@@ -349,7 +351,7 @@ fn nginx(
     threads: usize,
     address: SocketAddr,
     backends: &[SocketAddr],
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Command> {
     let servers = lines(
         backends
@@ -364,20 +366,20 @@ fn nginx(
     let module = module
         .map(|module| format!("load_module {};\n", module.display()))
         .unwrap_or_default();
-    let folder = folder.display();
+    let directory = directory.display();
     let text = format!(
         "{module}daemon off;\nworker_processes {threads};\nworker_rlimit_nofile 20000;\n\
-         pid {folder}/pid;\nerror_log {folder}/errors;\n\
+         pid {directory}/pid;\nerror_log {directory}/errors;\n\
          events {{\n    worker_connections 20000;\n    {events}\n}}\n\
          stream {{\n    upstream web {{\n{servers}    }}\n    server {{\n        listen {address} {listen} reuseport;\n\
          \x20       proxy_pass web;\n        {server}\n        proxy_timeout 5m;\n    }}\n}}\n"
     );
-    let file = format!("{folder}/nginx.conf");
+    let file = format!("{directory}/nginx.conf");
     fs::write(&file, text)?;
     let mut command = Command::new("nginx");
     command
         .arg("-p")
-        .arg(folder.to_string())
+        .arg(directory.to_string())
         .arg("-e")
         .arg("stderr")
         .arg("-c")
@@ -401,9 +403,9 @@ fn chinthe(
     threads: usize,
     address: SocketAddr,
     backends: &[SocketAddr],
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Command> {
-    let secret = folder.join("secret");
+    let secret = directory.join("secret");
     fs::write(&secret, [b's'; 32])?;
     fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
     let servers = lines(backends.iter().enumerate().map(|(i, backend)| {
@@ -420,7 +422,7 @@ fn chinthe(
          timeout = {{ client = \"5m\", server = \"5m\" }}\n{service_option}\n{servers}",
         secret.display()
     );
-    let file = folder.join("chinthe.toml");
+    let file = directory.join("chinthe.toml");
     fs::write(&file, text)?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
     command

@@ -46,12 +46,12 @@ const RUNS: usize = 5;
 const SERIES: usize = 6;
 
 /// Counts the instructions and compares them with the record, or writes a new one.
-pub(crate) fn main(record: bool, folder: &Path) -> Result<()> {
+pub(crate) fn main(record: bool, directory: &Path) -> Result<()> {
     if !is_installed("valgrind") {
         return missing("valgrind");
     }
     if record {
-        let text = Counts::default().measure(folder)?.iter().fold(
+        let text = Counts::default().measure(directory)?.iter().fold(
             String::new(),
             |mut all, (name, found)| {
                 let _ = writeln!(all, "{name} {found}");
@@ -67,7 +67,7 @@ pub(crate) fn main(record: bool, folder: &Path) -> Result<()> {
     let mut wrong = Vec::new();
     for _ in 0..SERIES {
         wrong.clear();
-        for (name, found) in counts.measure(folder)? {
+        for (name, found) in counts.measure(directory)? {
             let line = recorded.lines().find_map(|line| line.strip_prefix(name));
             let expected: u64 = line
                 .with_context(|| format!("no record of `{name}`"))?
@@ -103,14 +103,14 @@ struct Counts {
 
 impl Counts {
     /// Counts another series of runs. Returns the cost of one request and of one connection.
-    fn measure(&mut self, folder: &Path) -> Result<[(&'static str, u64); 2]> {
+    fn measure(&mut self, directory: &Path) -> Result<[(&'static str, u64); 2]> {
         for _ in 0..RUNS {
             for (lowest, requests, connections) in [
                 (&mut self.few, FEW, FEW),
                 (&mut self.many_requests, MANY, FEW),
                 (&mut self.many_connections, FEW, MANY),
             ] {
-                let found = count(requests, connections, folder)?;
+                let found = count(requests, connections, directory)?;
                 *lowest = Some(lowest.map_or(found, |lowest| lowest.min(found)));
             }
         }
@@ -128,9 +128,9 @@ impl Counts {
 
 /// The instructions of a run with so many requests on one connection and so many connections with
 /// one request each.
-fn count(requests: usize, connections: usize, folder: &Path) -> Result<u64> {
+fn count(requests: usize, connections: usize, directory: &Path) -> Result<u64> {
     let backend = backend()?;
-    let out = folder.join("callgrind");
+    let out = directory.join("callgrind");
     let mut valgrind = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet"])
         .arg(format!("--callgrind-out-file={}", out.display()))

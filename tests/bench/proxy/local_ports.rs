@@ -68,7 +68,7 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
 }
 
 fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -> Result<()> {
-    let pem = sandbox.folder().join("www.pem");
+    let pem = sandbox.directory().join("www.pem");
     let tls = Connector::with_new_certificate(&pem).map_err(|error| anyhow!(error))?;
     let lab = Lab::builder(sandbox)
         .program(env!("CARGO_BIN_EXE_chinthe"))
@@ -77,9 +77,9 @@ fn measure(sandbox: Sandbox, quotas: &Quotas, rounds: usize, window: Duration) -
         .start()?;
     for (index, node) in lab.nodes().iter().enumerate() {
         let machine = node.machine();
-        fs::copy(&pem, machine.run_folder().join("www.pem"))?;
-        fs::write(machine.run_folder().join("haproxy.cfg"), HAPROXY)?;
-        fs::write(machine.run_folder().join("keepalived.conf"), KEEPALIVED)?;
+        fs::copy(&pem, machine.run_directory().join("www.pem"))?;
+        fs::write(machine.run_directory().join("haproxy.cfg"), HAPROXY)?;
+        fs::write(machine.run_directory().join("keepalived.conf"), KEEPALIVED)?;
         // Both programs end with the sandbox.
         let start = |program, arguments: &str| {
             let mut command = machine.command(program);

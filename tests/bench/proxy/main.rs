@@ -213,7 +213,10 @@ fn main() -> Result<()> {
         return paths::main(rounds, Duration::from_secs_f64(seconds));
     }
     if options.instructions || options.record_instructions {
-        return instructions::main(options.record_instructions, tempdir::Folder::new()?.path());
+        return instructions::main(
+            options.record_instructions,
+            tempdir::Directory::new()?.path(),
+        );
     }
     if options.costs {
         return costs::main(&options);
@@ -307,7 +310,7 @@ struct Bench<'a> {
     running: Vec<Running>,
     load: Load,
     descriptors: usize,
-    folder: tempdir::Folder,
+    directory: tempdir::Directory,
 }
 
 impl<'a> Bench<'a> {
@@ -317,7 +320,7 @@ impl<'a> Bench<'a> {
         options: &'a Options,
         descriptors: usize,
     ) -> Result<Self> {
-        let folder = tempdir::Folder::new()?;
+        let directory = tempdir::Directory::new()?;
         let mut load = Load::new(BACKENDS)?;
         let backends = load.backends()?;
         process::pin(placement.proxy_core()).context("pinning needs two cores")?;
@@ -327,11 +330,11 @@ impl<'a> Bench<'a> {
                 *contender,
                 placement.threads(),
                 &backends,
-                folder.path(),
+                directory.path(),
             )?);
         }
         process::pin(placement.load_core()).context("pinning needs two cores")?;
-        wait_until_up(&mut running, || load.idle(), folder.path())?;
+        wait_until_up(&mut running, || load.idle(), directory.path())?;
         load.close()?;
         Ok(Self {
             placement,
@@ -339,7 +342,7 @@ impl<'a> Bench<'a> {
             running,
             load,
             descriptors,
-            folder,
+            directory,
         })
     }
 
@@ -427,7 +430,7 @@ impl<'a> Bench<'a> {
                     COUNTED
                 };
                 let deed = || self.load.run(Until::Count(exchanges)).map(drop);
-                let counted = family.system_calls(self.folder.path(), deed);
+                let counted = family.system_calls(self.directory.path(), deed);
                 self.load.close()?;
                 match counted {
                     Ok(counted) => report.add_system_calls(*mode, contender, exchanges, &counted),
@@ -442,15 +445,15 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// A folder for the contenders' files.
+/// A directory for the contenders' files.
 mod tempdir {
     use std::io;
     use std::path::{Path, PathBuf};
 
     /// Removed when dropped.
-    pub(crate) struct Folder(PathBuf);
+    pub(crate) struct Directory(PathBuf);
 
-    impl Folder {
+    impl Directory {
         pub(crate) fn new() -> io::Result<Self> {
             let path = std::env::temp_dir().join(format!("chinthe-bench-{}", std::process::id()));
             std::fs::create_dir_all(&path)?;
@@ -462,7 +465,7 @@ mod tempdir {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for Directory {
         fn drop(&mut self) {
             let _ = std::fs::remove_dir_all(&self.0);
         }

@@ -60,10 +60,10 @@ impl Family {
     /// Counts the system calls by name while `deed` runs.
     pub(crate) fn system_calls(
         &self,
-        folder: &Path,
+        directory: &Path,
         deed: impl FnOnce() -> Result<()>,
     ) -> Result<Vec<(String, u64)>> {
-        let file = folder.join("strace");
+        let file = directory.join("strace");
         let mut strace = Command::new("strace");
         strace
             .args(["-f", "-c", "-U", "name,calls", "-o"])

@@ -56,7 +56,7 @@ fn sample(
     contender: Contender,
     window: Duration,
 ) -> Result<Sample> {
-    let directory = tempdir::Folder::new()?;
+    let directory = tempdir::Directory::new()?;
     let backends = (0..BACKENDS)
         .map(|_| bind(Ipv4Addr::new(127, 0, 0, 2)))
         .collect::<Result<Vec<_>>>()?;

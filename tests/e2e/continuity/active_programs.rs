@@ -118,7 +118,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     if !is_installed(server.program, server.program) || !is_installed("openssl", "openssl") {
         return Ok(());
     }
-    let pem = sandbox.folder().join("www.pem");
+    let pem = sandbox.directory().join("www.pem");
     let tls = Connector::with_new_certificate(&pem).map_err(|error| error.to_string())?;
     let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, "")? else {
         return Ok(());
@@ -142,7 +142,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     for node in lab.nodes() {
         fs::write(node.config(), &text)?;
         set_health(node, 0)?;
-        fs::copy(&pem, node.machine().run_folder().join("www.pem"))?;
+        fs::copy(&pem, node.machine().run_directory().join("www.pem"))?;
         programs.push(start_server(node, server, &log_of(node))?);
     }
     lab.nodes()[..2].iter().try_for_each(Node::start)?;
@@ -250,7 +250,7 @@ fn await_counts(cluster: &Cluster, counts: &BTreeMap<String, usize>) -> Outcome 
 /// Writes the file of the check. It passes with 0.
 fn set_health(node: &Node, number: u8) -> io::Result<()> {
     fs::write(
-        node.machine().run_folder().join("health"),
+        node.machine().run_directory().join("health"),
         number.to_string(),
     )
 }
@@ -258,7 +258,7 @@ fn set_health(node: &Node, number: u8) -> io::Result<()> {
 fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<dyn Error>> {
     let machine = node.machine();
     let config = server.config.replace("NODE", node.name());
-    fs::write(machine.run_folder().join("server.conf"), config)?;
+    fs::write(machine.run_directory().join("server.conf"), config)?;
     let mut command = machine.command(server.program);
     let child = run(command.args(server.arguments.split(' ')), log)?;
     let listens = || {

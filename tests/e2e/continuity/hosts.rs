@@ -490,7 +490,7 @@ fn add_bridges(lab: &Lab) -> Outcome {
 }
 
 fn start_haproxy(lab: &Lab, node: &Node) -> Outcome {
-    let file = node.machine().run_folder().join("haproxy.cfg");
+    let file = node.machine().run_directory().join("haproxy.cfg");
     fs::write(&file, HAPROXY)?;
     let log = lab.logs().join(format!("{}-haproxy.log", node.name()));
     run(
@@ -505,7 +505,7 @@ fn start_haproxy(lab: &Lab, node: &Node) -> Outcome {
 
 fn start_keepalived(lab: &Lab, name: &str, priority: &str) -> Result<Child, Box<dyn Error>> {
     let machine = lab.machine(name)?;
-    let file = |name: &str| machine.run_folder().join(name);
+    let file = |name: &str| machine.run_directory().join(name);
     fs::write(
         file("keepalived.conf"),
         KEEPALIVED.replace("PRIORITY", priority),

@@ -209,7 +209,10 @@ fn listen(ip: impl Into<IpAddr>, port: u16) -> io::Result<TcpListener> {
 
 /// Writes the file of the check `role`. It succeeds with 0.
 fn set_check(node: &Node, number: u8) -> io::Result<()> {
-    fs::write(node.machine().run_folder().join("role"), number.to_string())
+    fs::write(
+        node.machine().run_directory().join("role"),
+        number.to_string(),
+    )
 }
 
 fn assert_continue(connections: &[Connection]) {

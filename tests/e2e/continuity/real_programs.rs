@@ -191,8 +191,8 @@ fn count_lost(
 fn start_nginx(lab: &Lab, node: &Node) -> Outcome {
     let machine = node.machine();
     host::set(machine, "ipv4/ip_nonlocal_bind", "1")?;
-    fs::write(machine.run_folder().join("nginx.conf"), NGINX)?;
-    File::create(machine.run_folder().join("large"))?.set_len(1 << 30)?;
+    fs::write(machine.run_directory().join("nginx.conf"), NGINX)?;
+    File::create(machine.run_directory().join("large"))?.set_len(1 << 30)?;
     let arguments = "-p /run/chinthe -c nginx.conf -e stderr".split(' ');
     let log = lab.logs().join(format!("{}-nginx.log", node.name()));
     run(machine.command("nginx").args(arguments), &log).map(drop)
@@ -271,7 +271,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
     let builder = scene::post(sandbox).config(ConfigSource::Text(imported.toml));
     let lab = builder.without_daemons().start()?;
     for node in lab.nodes() {
-        let file = node.machine().run_folder().join("mosquitto.conf");
+        let file = node.machine().run_directory().join("mosquitto.conf");
         fs::write(&file, MOSQUITTO)?;
         host::open(node, &["tcp dport 1883".into()])?;
         let log = lab.logs().join(format!("{}-mosquitto.log", node.name()));

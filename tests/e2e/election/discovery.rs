@@ -79,7 +79,7 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
-    let hosts = |node: &chinthe_lab::Node| node.machine().run_folder().join("hosts");
+    let hosts = |node: &chinthe_lab::Node| node.machine().run_directory().join("hosts");
     for (host, node) in (1..).zip(lab.nodes()) {
         node.machine()
             .add_second_network("eth2", Ipv4Addr::new(10, 9, 0, host))?;

@@ -51,7 +51,7 @@ fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
     let check = "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config(check, 2))))?;
     expect(&scene, "ha1", [103, 102])?;
-    fs::write(scene.lab.machine("ha1")?.run_folder().join("hang"), "")?;
+    fs::write(scene.lab.machine("ha1")?.run_directory().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
 }
 
@@ -101,14 +101,14 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
         ("ha1", 200, "ha1", [254, 60]),
     ] {
         fs::write(
-            scene.lab.machine(node)?.run_folder().join("number"),
+            scene.lab.machine(node)?.run_directory().join("number"),
             format!("{number}\n"),
         )?;
         expect(&scene, holder, priorities)?;
     }
     let ha1 = scene.node("ha1")?;
     // A job has begun to write the file again.
-    fs::write(ha1.machine().run_folder().join("number"), "")?;
+    fs::write(ha1.machine().run_directory().join("number"), "")?;
     ha1.command().arg("upgrade").succeed()?;
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
     scene

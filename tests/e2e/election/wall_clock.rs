@@ -35,7 +35,7 @@ fn set(machine: &Machine, ahead: i32) -> Result<(), LabError> {
         doing: "set a wall clock".into(),
         source,
     };
-    let file = machine.run_folder().join(FILE);
+    let file = machine.run_directory().join(FILE);
     // By renaming, so that the daemon never reads an empty file.
     let fresh = file.with_extension("new");
     fs::write(&fresh, format!("{ahead:+}\n"))
@@ -59,8 +59,9 @@ fn ahead(node: &Node, peer: &str) -> Result<f64, LabError> {
 
 /// The path of Debian's `libfaketime` for programs with threads.
 pub(crate) fn library() -> Option<String> {
-    let folders = fs::read_dir("/usr/lib").ok()?.flatten();
-    let mut files = folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
+    let directories = fs::read_dir("/usr/lib").ok()?.flatten();
+    let mut files =
+        directories.map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"));
     files
         .find(|file| file.exists())
         .map(|file| file.to_string_lossy().into_owned())

@@ -37,7 +37,7 @@ fn await_answer(lab: &Lab, node: &Node) -> Result<(), LabError> {
 }
 
 fn mourned(node: &Node) -> bool {
-    node.machine().run_folder().join(TESTAMENT).exists()
+    node.machine().run_directory().join(TESTAMENT).exists()
 }
 
 fn each_node_answers_on_a_socket_of_its_own(sandbox: Sandbox) -> Outcome {

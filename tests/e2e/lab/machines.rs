@@ -20,7 +20,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_arp_monitor_sees_two_answerers),
     test_fn!(the_client_counts_failures_of_a_stopped_web_server),
     test_fn!(the_client_measures_the_gap_of_a_pulled_cable),
-    test_fn!(a_machine_boots_with_an_empty_run_folder),
+    test_fn!(a_machine_boots_with_an_empty_run_directory),
     test_fn!(the_hub_keeps_its_link_layer_address_when_machines_leave),
     test_fn!(more_machines_than_addresses_are_refused),
     test_fn!(a_big_lab_comes_up),
@@ -232,13 +232,13 @@ fn the_client_measures_the_gap_of_a_pulled_cable(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn a_machine_boots_with_an_empty_run_folder(sandbox: Sandbox) -> Outcome {
+fn a_machine_boots_with_an_empty_run_directory(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
     let ha1 = lab.node("ha1")?;
     let vip = *chinthe_lab::TARGET.ip();
     let arp_monitor = lab.arp_monitor(vip)?;
     ha1.machine().add_address(vip, 32)?;
-    std::fs::write(ha1.machine().run_folder().join("stale"), "")?;
+    std::fs::write(ha1.machine().run_directory().join("stale"), "")?;
     lab.wait_for("ha1 to answer", PATIENCE, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
@@ -252,7 +252,7 @@ fn a_machine_boots_with_an_empty_run_folder(sandbox: Sandbox) -> Outcome {
         arp_monitor.requests() > asked + 10
     })?;
     assert_eq!(arp_monitor.holder(), None);
-    assert!(!ha1.machine().run_folder().join("stale").exists());
+    assert!(!ha1.machine().run_directory().join("stale").exists());
     Ok(())
 }
 

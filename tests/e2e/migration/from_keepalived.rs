@@ -45,7 +45,7 @@ impl OldPair {
     /// Returns when haproxy listens and keepalived is BACKUP.
     fn start(lab: &Lab, name: &str) -> Result<Self, Box<dyn Error>> {
         let machine = lab.machine(name)?;
-        let file = |name: &str| machine.run_folder().join(name);
+        let file = |name: &str| machine.run_directory().join(name);
         let haproxy = machine
             .command("haproxy")
             .args(["-db", "-f"])
@@ -126,13 +126,13 @@ fn with_old_pair(
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
-    // The section `global` needs users and folders of the host.
+    // The section `global` needs users and directories of the host.
     let proxies = &haproxy[0].1[HAPROXY.find("\ndefaults").ok_or("no defaults")?..];
     for (name, text) in &keepalived {
-        let folder = lab.machine(name)?.run_folder();
-        fs::write(folder.join("keepalived.conf"), text)?;
+        let directory = lab.machine(name)?.run_directory();
+        fs::write(directory.join("keepalived.conf"), text)?;
         fs::write(
-            folder.join("haproxy.cfg"),
+            directory.join("haproxy.cfg"),
             format!("{}\n", proxies.replace("errorfile", "#")),
         )?;
     }

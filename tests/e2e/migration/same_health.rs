@@ -91,17 +91,17 @@ fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy),
         .backends(1)
         .config(ConfigSource::Text(chinthe));
     let lab = lab.without_daemons().start()?;
-    let folder = lab.machine("ha2")?.run_folder().to_owned();
-    let socket = folder.join("stats.sock");
+    let directory = lab.machine("ha2")?.run_directory().to_owned();
+    let socket = directory.join("stats.sock");
     fs::write(
-        folder.join("haproxy.cfg"),
+        directory.join("haproxy.cfg"),
         format!("global\n  stats socket {}\n{haproxy}", socket.display()),
     )?;
-    Ok((lab, Haproxy { folder, socket }))
+    Ok((lab, Haproxy { directory, socket }))
 }
 
 struct Haproxy {
-    folder: PathBuf,
+    directory: PathBuf,
     socket: PathBuf,
 }
 
@@ -111,8 +111,8 @@ impl Haproxy {
             machine
                 .command("haproxy")
                 .args(["-db", "-f"])
-                .arg(self.folder.join("haproxy.cfg")),
-            &self.folder.join("log"),
+                .arg(self.directory.join("haproxy.cfg")),
+            &self.directory.join("log"),
         )?;
         Ok(())
     }

@@ -226,11 +226,11 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
     let lab = lab.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.machine("ha2")?;
-    let file = ha2.run_folder().join("haproxy.cfg");
+    let file = ha2.run_directory().join("haproxy.cfg");
     fs::write(&file, haproxy_cfg()?)?;
     run(
         ha2.command("haproxy").args(["-db", "-f"]).arg(file),
-        &ha2.run_folder().join("log"),
+        &ha2.run_directory().join("log"),
     )?;
     ha1.start()?;
     lab.wait_for("both to run", PATIENCE, || {

@@ -127,11 +127,11 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
             .get(1)
             .is_some_and(|ha2| targets(ha2).is_ok_and(|all| all.len() == 3))
     })?;
-    let folder = lab.logs().with_file_name("prometheus");
+    let directory = lab.logs().with_file_name("prometheus");
     let rules = root().join("dashboards/rules.yml");
     let scrape = scrape_configuration(lab.node("ha2")?)?;
     let configuration = format!("{QUICK}rule_files: ['{}']\n{scrape}", rules.display());
-    let prometheus = Prometheus::start(&folder, &configuration)?;
+    let prometheus = Prometheus::start(&directory, &configuration)?;
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         scene

@@ -180,7 +180,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
         return Ok(());
     }
     let stage = Stage::start(sandbox)?;
-    let folder = stage.lab.logs();
+    let directory = stage.lab.logs();
     let mut evaluations = Vec::new();
     let mut wrong = Vec::new();
     for (number, (name, addition, happen, _)) in incidents.iter().enumerate() {
@@ -195,7 +195,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
         let Recording {
             scrapes, restart, ..
         } = recording;
-        let file = folder.with_file_name(format!("incident-{number}.yml"));
+        let file = directory.with_file_name(format!("incident-{number}.yml"));
         // promtool works while the next incident waits for the nodes.
         evaluations.push(thread::spawn(move || {
             let runs = <[_; 2]>::from(scrapes.split_at(restart.unwrap_or(0)));
@@ -204,7 +204,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
                 .collect::<Result<Vec<_>, _>>()
         }));
     }
-    let alertmanager = Alertmanager::start(&folder.with_file_name("alertmanager"))?;
+    let alertmanager = Alertmanager::start(&directory.with_file_name("alertmanager"))?;
     let mut histories = Vec::new();
     for evaluation in evaluations {
         let runs = evaluation

@@ -114,7 +114,7 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let socket = Path::new("/run/systemd/journal/socket");
-    let folder = socket.parent().ok_or("no folder")?;
+    let directory = socket.parent().ok_or("no directory")?;
     ha1.start_with(|command| {
         // Without a journal the daemon refuses to start.
         command
@@ -126,7 +126,7 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
         ha1.log_text()
             .contains("error: can't connect to the journal")
     })?;
-    fs::create_dir_all(folder)?;
+    fs::create_dir_all(directory)?;
     let journal = UnixDatagram::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
     journal.set_read_timeout(Some(PATIENCE))?;

@@ -30,7 +30,7 @@ const TOKEN: &str = "0123456789abcdef-of-the-page";
 /// The page of ha2.
 const PAGE: &str = "http://192.168.56.22:7781/";
 
-/// The environment variable with the folder for screenshots. Without it there are none.
+/// The environment variable with the directory for screenshots. Without it there are none.
 const PICTURES: &str = "CHINTHE_PICTURES";
 
 /// The holder of the VIP on the page, in JavaScript.
@@ -311,21 +311,21 @@ fn assert_nothing_is_cut_off(browser: &Browser) -> Outcome {
 
 /// Takes screenshots with the buttons for operators.
 fn take_operator_pictures(browser: &Browser, button: &str) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else {
+    let Ok(directory) = env::var(PICTURES) else {
         return Ok(());
     };
-    browser.screenshot(&Path::new(&folder).join("page-operator.png"))?;
+    browser.screenshot(&Path::new(&directory).join("page-operator.png"))?;
     browser.click(button)?;
-    browser.screenshot(&Path::new(&folder).join("page-move.png"))?;
+    browser.screenshot(&Path::new(&directory).join("page-move.png"))?;
     browser.click("#confirm-no")
 }
 
 /// Takes the screenshots of the guide.
 fn take_pictures(browser: &Browser) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else {
+    let Ok(directory) = env::var(PICTURES) else {
         return Ok(());
     };
-    let folder = Path::new(&folder);
+    let directory = Path::new(&directory);
     // The plots need some data.
     browser.wait(Duration::from_secs(30))?;
     let take = |scheme: &str, width: u32, height: u32, mobile: bool| -> Outcome {
@@ -338,7 +338,7 @@ fn take_pictures(browser: &Browser) -> Outcome {
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
         browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
         let device = if mobile { "phone" } else { "desk" };
-        browser.screenshot(&folder.join(format!("page-{scheme}-{device}.png")))
+        browser.screenshot(&directory.join(format!("page-{scheme}-{device}.png")))
     };
     take("light", 1180, 780, false)?;
     take("dark", 1180, 780, false)?;

@@ -185,7 +185,7 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
                 .node("ha1")
                 .is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
         })?;
-    let result = scene.node("ha1")?.machine().run_folder().join("result");
+    let result = scene.node("ha1")?.machine().run_directory().join("result");
     fs::write(&result, "7")?;
     for node in ["ha1", "ha2"] {
         await_problem(

@@ -30,14 +30,14 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         .nodes(5)
         .config(ConfigSource::Text(text))
         .start()?;
-    let folder = lab.logs().with_file_name("prometheus");
+    let directory = lab.logs().with_file_name("prometheus");
     let targets: Vec<String> = lab
         .nodes()
         .iter()
         .map(|node| format!("'{}:7781'", node.machine().address()))
         .collect();
     let prometheus = Prometheus::start(
-        &folder,
+        &directory,
         &format!(
             "{QUICK}scrape_configs:\n- job_name: chinthe\n  static_configs:\n  - targets: [{}]\n",
             targets.join(", ")
@@ -55,7 +55,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         if seen.is_err() {
             eprintln!(
                 "{query}: {last:?}\n{}",
-                fs::read_to_string(folder.join("log")).unwrap_or_default()
+                fs::read_to_string(directory.join("log")).unwrap_or_default()
             );
         }
         seen
@@ -126,14 +126,14 @@ fn the_rules_pass_their_own_tests() -> Outcome {
     if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
     for arguments in [
         ["check", "rules", "rules.yml"],
         ["test", "rules", "rules-test.yml"],
     ] {
         Command::new("promtool")
             .args(arguments)
-            .current_dir(&folder)
+            .current_dir(&directory)
             .succeed()?;
     }
     Ok(())

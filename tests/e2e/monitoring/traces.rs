@@ -37,11 +37,11 @@ struct Collector {
 }
 
 impl Collector {
-    /// Starts the collector in the lab's hub, with its files in `folder`. `None` if it isn't
+    /// Starts the collector in the lab's hub, with its files in `directory`. `None` if it isn't
     /// installed and not required.
-    fn start(folder: &Path) -> Result<Option<Self>, Box<dyn Error>> {
-        fs::create_dir(folder)?;
-        let output = folder.join("log");
+    fn start(directory: &Path) -> Result<Option<Self>, Box<dyn Error>> {
+        fs::create_dir(directory)?;
+        let output = directory.join("log");
         let log = fs::File::create(&output)?;
         let started = Command::new(COLLECTOR)
             .arg("start")
@@ -60,7 +60,7 @@ impl Collector {
                 "detailed",
             ])
             .arg("--pid-file")
-            .arg(folder.join("pid"))
+            .arg(directory.join("pid"))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

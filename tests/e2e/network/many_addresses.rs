@@ -53,7 +53,7 @@ fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
             "link add spare{number} type veth peer name other{number}"
         )?;
     }
-    let file = machine.run_folder().join("interfaces");
+    let file = machine.run_directory().join("interfaces");
     fs::write(&file, commands)?;
     machine.command("ip").arg("-batch").arg(&file).succeed()?;
     Ok(())
@@ -187,7 +187,7 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let machine = ha1.machine();
     machine.add_address([192, 168, 56, 31], 24)?;
-    let file = machine.run_folder().join("second.toml");
+    let file = machine.run_directory().join("second.toml");
     fs::write(&file, SECOND)?;
     let second = ha1
         .command()

@@ -122,7 +122,7 @@ fn each_command_has_completions_a_manual_page_and_help_in_80_columns(sandbox: Sa
     );
     Command::new(CHINTHE)
         .arg("man")
-        .arg(sandbox.folder())
+        .arg(sandbox.directory())
         .succeed()?;
     for command in commands.split_whitespace() {
         let help = Command::new(CHINTHE).args([command, "--help"]).succeed()?;
@@ -130,7 +130,7 @@ fn each_command_has_completions_a_manual_page_and_help_in_80_columns(sandbox: Sa
         assert!(
             command.starts_with('-')
                 || sandbox
-                    .folder()
+                    .directory()
                     .join(format!("man1/chinthe-{command}.1"))
                     .exists()
         );
@@ -138,7 +138,7 @@ fn each_command_has_completions_a_manual_page_and_help_in_80_columns(sandbox: Sa
     let page = |name: &str| {
         Command::new("man")
             .arg("-M")
-            .arg(sandbox.folder())
+            .arg(sandbox.directory())
             .arg(name)
             .succeed()
     };
@@ -170,8 +170,8 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
     if !is_installed(VALIDATOR, "python3-jsonschema") {
         return Ok(());
     }
-    let schema = sandbox.folder().join("schema.json");
-    let file = sandbox.folder().join("file.json");
+    let schema = sandbox.directory().join("schema.json");
+    let file = sandbox.directory().join("file.json");
     fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
         (POST.to_owned(), true),

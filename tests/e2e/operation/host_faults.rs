@@ -159,7 +159,7 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
             "{line} {head}\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut client = UnixStream::connect(ha1.machine().run_folder().join("admin.sock"))?;
+        let mut client = UnixStream::connect(ha1.machine().run_directory().join("admin.sock"))?;
         client.write_all(request.as_bytes())?;
         (0..yields).for_each(|_| std::thread::yield_now());
         Ok(())

@@ -79,7 +79,7 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
     }
     let is_healthy = |node: &Node| node.command().arg("status").succeed().is_ok();
     lab.wait_for("the admin socket", PATIENCE, || scene::is_ready(ha1))?;
-    let socket = fs::metadata(ha1.machine().run_folder().join("admin.sock"))?;
+    let socket = fs::metadata(ha1.machine().run_directory().join("admin.sock"))?;
     assert_ne!(Some(socket.uid()), nobody);
     let runs_as_nobody = User::find(None)?.name() == Some("nobody");
     assert!(

@@ -27,7 +27,7 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn file(node: &Node, name: &str) -> PathBuf {
-    node.machine().run_folder().join(name)
+    node.machine().run_directory().join(name)
 }
 
 /// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to

@@ -73,7 +73,7 @@ fn assert_refused(
     assert!(!said.contains("panicked"), "{said}");
     assert!(!has_vip(ha1.machine()), "{said}");
     assert!(
-        !ha1.machine().run_folder().join("admin.sock").exists(),
+        !ha1.machine().run_directory().join("admin.sock").exists(),
         "{said}"
     );
     Ok(())
@@ -117,14 +117,14 @@ fn a_duplicate_name(sandbox: Sandbox) -> Outcome {
 
 fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    let folder = lab
+    let directory = lab
         .node("ha1")?
         .config()
         .parent()
         .map(Path::to_owned)
-        .ok_or("it is in a folder")?;
+        .ok_or("it is in a directory")?;
     let secret = |name: &str, mode: u32, text: &str| -> io::Result<PathBuf> {
-        let path = folder.join(name);
+        let path = directory.join(name);
         let mut file = fs::OpenOptions::new()
             .create_new(true)
             .write(true)
@@ -133,12 +133,12 @@ fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -
         io::Write::write_all(&mut file, text.as_bytes())?;
         Ok(path)
     };
-    let directory = folder.join("directory");
-    fs::DirBuilder::new().mode(0o700).create(&directory)?;
+    let subdirectory = directory.join("directory");
+    fs::DirBuilder::new().mode(0o700).create(&subdirectory)?;
     let long = "0123456789abcdef0123456789abcdef";
     for (path, words) in [
-        (folder.join("nowhere"), &["nowhere", "can't read"][..]),
-        (directory, &["directory", "can't read"]),
+        (directory.join("nowhere"), &["nowhere", "can't read"][..]),
+        (subdirectory, &["directory", "can't read"]),
         (secret("open", 0o640, long)?, &["open", "640", "chmod 600"]),
         (
             secret("short", 0o600, "\n  0123456789abcdef0123456789abcde \n\n")?,

@@ -92,7 +92,7 @@ fn start(
         return Ok(None);
     };
     for node in lab.nodes() {
-        let file = node.machine().run_folder().join("resolv.conf");
+        let file = node.machine().run_directory().join("resolv.conf");
         fs::write(
             &file,
             format!("nameserver {}\n", lab.machine(SERVER)?.address()),

@@ -67,12 +67,12 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
                 .for_each(|stream| drop(answer(stream, name)));
         });
     }
-    let folder = ha2.run_folder();
+    let directory = ha2.run_directory();
     run(
         ha2.command("haproxy")
             .args(["-db", "-f"])
-            .arg(folder.join("haproxy.cfg")),
-        &folder.join("log"),
+            .arg(directory.join("haproxy.cfg")),
+        &directory.join("log"),
     )?;
     ha1.start()?;
     for ((name, _, state), port) in CASES.into_iter().zip(8001..) {
@@ -145,7 +145,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
         .without_daemons()
         .start()?;
     fs::write(
-        lab.machine("ha2")?.run_folder().join("haproxy.cfg"),
+        lab.machine("ha2")?.run_directory().join("haproxy.cfg"),
         haproxy,
     )?;
     Ok(lab)

@@ -70,7 +70,7 @@ fn send_queries(
     meanwhile: impl FnOnce(&dyn Fn(f64)) -> Outcome,
 ) -> Result<Output, Box<dyn Error>> {
     let client = lab.machine("client")?;
-    let names = client.run_folder().join("names");
+    let names = client.run_directory().join("names");
     fs::write(&names, "www.test A\n")?;
     let options = format!(
         "-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -t {} -d",

@@ -264,9 +264,9 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
     let _silent = web1
         .namespace()
         .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
-    let folder = web1.run_folder();
-    let log = web1.run_folder().join("nginx.log");
-    fs::write(folder.join("nginx.conf"), NGINX)?;
+    let directory = web1.run_directory();
+    let log = web1.run_directory().join("nginx.log");
+    fs::write(directory.join("nginx.conf"), NGINX)?;
     Command::new("openssl")
         .args([
             "req",
@@ -285,14 +285,14 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
             "-out",
             "certificate.pem",
         ])
-        .current_dir(folder)
+        .current_dir(directory)
         .succeed()?;
     let mut nginx = web1.command("nginx");
     nginx
         .arg("-p")
-        .arg(folder)
+        .arg(directory)
         .arg("-c")
-        .arg(folder.join("nginx.conf"))
+        .arg(directory.join("nginx.conf"))
         .arg("-e")
         .arg(&log);
     run(&mut nginx, &log)?;
@@ -365,7 +365,7 @@ fn redis_is_asked_with_and_without_a_password(sandbox: Sandbox) -> Outcome {
     ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
-    let log = web1.run_folder().join("redis.log");
+    let log = web1.run_directory().join("redis.log");
     for port_and_password in [["6379", ""], ["6380", "x"]] {
         let [port, password] = port_and_password;
         let mut server = web1.command("redis-server");
@@ -390,8 +390,8 @@ tls_advertise_hosts =
 host_lookup =
 rfc1413_query_timeout = 0s
 log_selector = +all
-log_file_path = FOLDER/%s.log
-spool_directory = FOLDER
+log_file_path = DIRECTORY/%s.log
+spool_directory = DIRECTORY
 ";
 
 fn a_mail_server_does_not_log_its_checks(sandbox: Sandbox) -> Outcome {
@@ -404,25 +404,25 @@ fn a_mail_server_does_not_log_its_checks(sandbox: Sandbox) -> Outcome {
     ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
-    let folder = web1.run_folder().join("exim");
-    fs::create_dir(&folder)?;
+    let directory = web1.run_directory().join("exim");
+    fs::create_dir(&directory)?;
     Command::new("chown")
         .arg("Debian-exim")
-        .arg(&folder)
+        .arg(&directory)
         .succeed()?;
-    let config = folder.join("exim.conf");
+    let config = directory.join("exim.conf");
     fs::write(
         &config,
-        EXIM.replace("FOLDER", &folder.display().to_string()),
+        EXIM.replace("DIRECTORY", &directory.display().to_string()),
     )?;
     let mut server = web1.command("exim4");
     server
         .arg("-C")
         .arg(&config)
         .args(["-bdf", "-oX", "25", "-oP"])
-        .arg(folder.join("pid"));
-    run(&mut server, &folder.join("output"))?;
-    let log = folder.join("main.log");
+        .arg(directory.join("pid"));
+    run(&mut server, &directory.join("output"))?;
+    let log = directory.join("main.log");
     await_line(&lab, &log, "daemon started")?;
     // While it starts, a check can end before the server accepts the connection.
     await_verdicts(&lab, &cases, 1.0)?;
@@ -474,13 +474,13 @@ fn postgres_does_not_log_checks_that_it_accepts(sandbox: Sandbox) -> Outcome {
     ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
-    let folder = web1.run_folder().join("postgres");
-    fs::create_dir(&folder)?;
+    let directory = web1.run_directory().join("postgres");
+    fs::create_dir(&directory)?;
     Command::new("chown")
         .arg("postgres")
-        .arg(&folder)
+        .arg(&directory)
         .succeed()?;
-    let data = folder.join("data");
+    let data = directory.join("data");
     let mut create = as_postgres(web1, &programs.join("initdb"));
     create
         .args([
@@ -491,25 +491,25 @@ fn postgres_does_not_log_checks_that_it_accepts(sandbox: Sandbox) -> Outcome {
             "-D",
         ])
         .arg(&data);
-    create.current_dir(&folder).succeed()?;
+    create.current_dir(&directory).succeed()?;
     let access = "local all all trust\nhost postgres open all trust\nhost postgres closed all scram-sha-256\n\
                   host postgres missing all trust\n";
     fs::write(data.join("pg_hba.conf"), access)?;
-    let log = folder.join("log");
+    let log = directory.join("log");
     let mut server = as_postgres(web1, &programs.join("postgres"));
     server
         .arg("-D")
         .arg(&data)
         .args(["-c", "listen_addresses=*", "-c", "fsync=off", "-k"])
-        .arg(&folder);
-    run(server.current_dir(&folder), &log)?;
+        .arg(&directory);
+    run(server.current_dir(&directory), &log)?;
     await_line(&lab, &log, "ready to accept connections")?;
     let mut users = as_postgres(web1, Path::new("psql"));
-    users.arg("-h").arg(&folder).args([
+    users.arg("-h").arg(&directory).args([
         "-c",
         "CREATE ROLE open LOGIN; CREATE ROLE closed LOGIN PASSWORD 'x'",
     ]);
-    users.current_dir(&folder).succeed()?;
+    users.current_dir(&directory).succeed()?;
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 10.0)?;
     let is_expected = |line: &String| {
@@ -540,19 +540,19 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
     ];
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
-    let folder = web1.run_folder();
-    let socket = web1.run_folder().join("mariadb.sock");
+    let directory = web1.run_directory();
+    let socket = web1.run_directory().join("mariadb.sock");
     // The server only blocks machines whose name it knows.
     fs::write(
-        folder.join("hosts"),
+        directory.join("hosts"),
         "127.0.0.1 localhost\n192.168.56.21 balancer\n",
     )?;
     web1.command("mount")
         .arg("--bind")
-        .arg(folder.join("hosts"))
+        .arg(directory.join("hosts"))
         .arg("/etc/hosts")
         .succeed()?;
-    let data = format!("--datadir={}", folder.join("mariadb").display());
+    let data = format!("--datadir={}", directory.join("mariadb").display());
     let small = [
         "--innodb-log-file-size=4M",
         "--innodb-buffer-pool-size=8M",
@@ -567,7 +567,7 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
         ])
         .args(small);
     create.succeed()?;
-    let log = folder.join("mariadb.log");
+    let log = directory.join("mariadb.log");
     let mut server = web1.command("mariadbd");
     server
         .args(["--no-defaults", "--max-connect-errors=5", "--socket"])

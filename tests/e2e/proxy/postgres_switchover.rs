@@ -69,13 +69,13 @@ struct Server<'a> {
 impl<'a> Server<'a> {
     /// Also starts the endpoint that reports the role.
     fn new(machine: &'a Machine, programs: &Path) -> Result<Self, Box<dyn Error>> {
-        let folder = machine.run_folder().join("postgres");
-        fs::create_dir(&folder)?;
+        let directory = machine.run_directory().join("postgres");
+        fs::create_dir(&directory)?;
         Command::new("chown")
             .arg("postgres")
-            .arg(&folder)
+            .arg(&directory)
             .succeed()?;
-        let data = folder.join("data");
+        let data = directory.join("data");
         let listener = machine
             .namespace()
             .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
@@ -96,7 +96,7 @@ impl<'a> Server<'a> {
     fn program(&self, name: &str) -> Command {
         let mut command = as_postgres(self.machine, &self.programs.join(name));
         command
-            .current_dir(self.machine.run_folder())
+            .current_dir(self.machine.run_directory())
             .env("PGDATA", &self.data);
         command
     }
@@ -142,7 +142,7 @@ impl<'a> Server<'a> {
     fn start(&self, lab: &Lab, role: &str) -> Outcome {
         run(
             &mut self.program("postgres"),
-            &self.machine.run_folder().join("postgres.log"),
+            &self.machine.run_directory().join("postgres.log"),
         )?;
         Ok(lab.wait_for(
             &format!("{} to be {role}", self.machine.name()),
@@ -285,7 +285,7 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
 
     let client = lab.machine("client")?;
     let mut session = open_session(client)?;
-    let log = client.run_folder().join("writes.log");
+    let log = client.run_directory().join("writes.log");
     let mut writer = run(client.command("bash").args(["-c", WRITER]), &log)?;
     lab.wait_for("some writes", PATIENCE, || {
         pg1.numbers().is_ok_and(|numbers| numbers.len() > 5)

@@ -171,7 +171,7 @@ impl Database<'_> {
         restart: impl FnOnce(&Client) -> Outcome,
     ) -> Result<Vec<String>, Box<dyn Error>> {
         move_vip(lab, self.vip, holder)?;
-        let file = holder.machine().run_folder().join("haproxy.cfg");
+        let file = holder.machine().run_directory().join("haproxy.cfg");
         fs::write(&file, self.haproxy_file(HAPROXY_PORT))?;
         host::open(holder, &[format!("tcp dport {HAPROXY_PORT}")])?;
         serve(

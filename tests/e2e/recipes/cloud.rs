@@ -45,7 +45,7 @@ pub(super) fn routes_the_floating_address_to_each_new_holder(sandbox: Sandbox) -
                 &format!("http://{}:8080", provider.address()),
             )
             .replace("SERVER_ID=1", &format!("SERVER_ID={number}"));
-        fs::write(node.machine().run_folder().join("provider"), settings)?;
+        fs::write(node.machine().run_directory().join("provider"), settings)?;
         node.start()?;
     }
     let client = Client::start(&lab, "HTTP", &format!("curl -fsS http://{FLOATING}/"))?;

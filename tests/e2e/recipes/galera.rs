@@ -14,8 +14,8 @@ use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
 
-/// In place of the distribution's files, which name the folders. The sizes are small, because the
-/// files are in memory.
+/// In place of the distribution's files, which name the directories. The sizes are small, because
+/// the files are in memory.
 const SERVER: &str = "[mariadbd]
 user = mysql
 datadir = /run/chinthe/mysql
@@ -44,7 +44,7 @@ fn start_servers(sandbox: Sandbox) -> Result<Option<Lab>, Box<dyn Error>> {
         let machine = node.machine();
         install(machine, "galera/galera.cnf")?;
         install(machine, "galera/galera-is-synced")?;
-        fs::write(machine.run_folder().join("my.cnf"), SERVER)?;
+        fs::write(machine.run_directory().join("my.cnf"), SERVER)?;
         machine
             .command("install")
             .args(["-d", "-o", "mysql", "/run/chinthe/mysql"])

@@ -61,7 +61,7 @@ fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
     {
         return Ok(());
     }
-    let pem = sandbox.folder().join("www.pem");
+    let pem = sandbox.directory().join("www.pem");
     let lab = machines(sandbox, "http", 2)?;
     let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=www.example.test -keyout -";
     fs::write(
@@ -80,8 +80,8 @@ fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
     let mut proxies = BTreeMap::new();
     for node in lab.nodes() {
         install(node.machine(), file)?;
-        fs::write(node.machine().run_folder().join("main.conf"), NGINX)?;
-        fs::copy(&pem, node.machine().run_folder().join("www.pem"))?;
+        fs::write(node.machine().run_directory().join("main.conf"), NGINX)?;
+        fs::copy(&pem, node.machine().run_directory().join("www.pem"))?;
         host::open(node, &["tcp dport { 80, 443 }".into()])?;
         proxies.insert(node.name(), start_proxy(node.name())?);
         node.start()?;

@@ -47,7 +47,7 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
     {
         return Ok(());
     }
-    let folder = sandbox.folder();
+    let directory = sandbox.directory();
     let lab = machines(sandbox, "kubernetes", 0)?;
     let request = "req -x509 -key key.pem -subj /CN=api \
                    -addext subjectAltName=IP:192.168.56.69 -out certificate.pem";
@@ -57,11 +57,11 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
     ] {
         Command::new("openssl")
             .args(arguments.split(' '))
-            .current_dir(folder)
+            .current_dir(directory)
             .succeed()?;
     }
     fs::write(
-        folder.join("tokens.csv"),
+        directory.join("tokens.csv"),
         "secret,admin,admin,system:masters\n",
     )?;
     let mut etcd = Vec::new();
@@ -87,12 +87,12 @@ pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> O
     })?;
     let mut servers = Vec::new();
     for node in lab.nodes() {
-        servers.push(start_api_server(&lab, node, folder)?);
+        servers.push(start_api_server(&lab, node, directory)?);
     }
     move_vip(&lab, "api", ha1)?;
     let curl = format!(
         "curl -fsS --max-time 20 --cacert {}/certificate.pem --oauth2-bearer secret {CONFIG_MAPS}",
-        folder.display()
+        directory.display()
     );
     let create = r#"-o /dev/null --json "{\"metadata\": {\"name\": \"$NUMBER\"}}""#;
     let client = Client::start(&lab, "writer", &format!("{curl} {create}"))?;
@@ -230,14 +230,14 @@ fn length(file: &Path) -> u64 {
 
 /// Starts an API server as kubeadm does: on all addresses, and with the etcd of its own machine.
 /// Waits until it is ready.
-fn start_api_server(lab: &Lab, node: &Node, folder: &Path) -> Result<Child, Box<dyn Error>> {
+fn start_api_server(lab: &Lab, node: &Node, directory: &Path) -> Result<Child, Box<dyn Error>> {
     let address = node.machine().address();
-    let folder = folder.display();
+    let directory = directory.display();
     let options = format!(
         "--etcd-servers=http://{address}:2379 --advertise-address={address} --service-cluster-ip-range=10.96.0.0/16 \
-         --tls-cert-file={folder}/certificate.pem --tls-private-key-file={folder}/key.pem \
-         --authorization-mode=RBAC --token-auth-file={folder}/tokens.csv --service-account-issuer=https://kubernetes.default.svc \
-         --service-account-key-file={folder}/key.pem --service-account-signing-key-file={folder}/key.pem"
+         --tls-cert-file={directory}/certificate.pem --tls-private-key-file={directory}/key.pem \
+         --authorization-mode=RBAC --token-auth-file={directory}/tokens.csv --service-account-issuer=https://kubernetes.default.svc \
+         --service-account-key-file={directory}/key.pem --service-account-signing-key-file={directory}/key.pem"
     );
     // An API server derives its identity from the host's name.
     let mut command = node.machine().command("unshare");

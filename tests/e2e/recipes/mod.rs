@@ -66,9 +66,9 @@ const PATIENCE: Duration = Duration::from_secs(180);
 /// The pause between two tests of a condition. Most of them start a program.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The folders that the recipes' files name. The machines share one disk, so each uses its own
+/// The directories that the recipes' files name. The machines share one disk, so each uses its own
 /// `/run/chinthe` instead.
-const FOLDERS: [&str; 6] = [
+const DIRECTORIES: [&str; 6] = [
     "/etc/chinthe",
     "/etc/ssl/private",
     "/usr/local/bin",
@@ -84,12 +84,12 @@ fn shipped(file: &str) -> PathBuf {
         .join(file)
 }
 
-/// The text of a recipe's file, with the lab's folders.
+/// The text of a recipe's file, with the lab's directories.
 fn read(file: &str) -> Result<String, Box<dyn Error>> {
     let text = fs::read_to_string(shipped(file))?;
-    Ok(FOLDERS
-        .iter()
-        .fold(text, |text, folder| text.replace(folder, "/run/chinthe")))
+    Ok(DIRECTORIES.iter().fold(text, |text, directory| {
+        text.replace(directory, "/run/chinthe")
+    }))
 }
 
 /// The text of a recipe's file, with the name and the address of a machine in place of the
@@ -104,7 +104,7 @@ fn read_for(machine: &Machine, file: &str) -> Result<String, Box<dyn Error>> {
 /// Copies a recipe's file with its permissions into a machine's `/run/chinthe`.
 fn install(machine: &Machine, file: &str) -> Outcome {
     let copy = machine
-        .run_folder()
+        .run_directory()
         .join(Path::new(file).file_name().ok_or("a file has a name")?);
     fs::write(&copy, read_for(machine, file)?)?;
     let is_program = fs::metadata(shipped(file))?.permissions().mode() & 0o100 != 0;

@@ -113,7 +113,7 @@ pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox)
             let file = fs::read_to_string(
                 replica
                     .machine()
-                    .run_folder()
+                    .run_directory()
                     .join("patroni/postmaster.pid"),
             )?;
             let process = Pid::from_raw(file.lines().next().unwrap_or_default().parse()?)
@@ -218,13 +218,13 @@ pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: San
 }
 
 fn start_patroni(lab: &Lab, node: &Node, programs: &Path) -> Outcome {
-    let folder = node.machine().run_folder();
+    let directory = node.machine().run_directory();
     let settings = read_for(node.machine(), "patroni/patroni.yml")?;
     fs::write(
-        folder.join("patroni.yml"),
+        directory.join("patroni.yml"),
         settings.replace("/usr/lib/postgresql/15/bin", &programs.to_string_lossy()),
     )?;
-    Command::new("chmod").arg("1777").arg(folder).succeed()?;
+    Command::new("chmod").arg("1777").arg(directory).succeed()?;
     let mut patroni = as_postgres(node.machine(), Path::new("patroni"));
     serve(
         lab,

@@ -54,7 +54,7 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
     if !is_installed("curl", "curl") {
         return Ok(());
     }
-    let token = sandbox.folder().join("token");
+    let token = sandbox.directory().join("token");
     fs::write(&token, TOKEN)?;
     Command::new("chmod").arg("600").arg(&token).succeed()?;
     let file = |options: &str| {
@@ -129,14 +129,14 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
 
 /// Creates a certificate authority in the file `ca`, and with it `node.pem` and `node.key`. Only
 /// the launcher can read the key.
-fn create_certificate(folder: &Path, ca: &str) -> Outcome {
+fn create_certificate(directory: &Path, ca: &str) -> Outcome {
     let script = "new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
         $new -subj /CN=$0 -keyout ca.key -out $0 &&
         $new -subj /CN=node -CA $0 -CAkey ca.key -keyout node.key -out node.pem \
             -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:192.168.56.21,IP:192.168.56.22";
     Command::new("sh")
         .args(["-c", script, ca])
-        .current_dir(folder)
+        .current_dir(directory)
         .succeed()?;
     Ok(())
 }
@@ -148,11 +148,11 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     {
         return Ok(());
     }
-    let folder = sandbox.folder();
-    create_certificate(folder, "first")?;
+    let directory = sandbox.directory();
+    create_certificate(directory, "first")?;
     let config = format!(
         "{POST}\n[admin]\nnode_port = 7781\nnode_access = 'read'\ncertificate_file = '{0}/node.pem'\nkey_file = '{0}/node.key'\n",
-        folder.display()
+        directory.display()
     );
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
@@ -161,7 +161,7 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         let mut events = ha2.command();
         events
             .args(["events", "--admin", &format!("https://{HA1}"), "--ca-file"])
-            .arg(folder.join(ca));
+            .arg(directory.join(ca));
         events.succeed().is_ok()
     };
     // Clients that never begin their handshake don't lock others out.
@@ -181,7 +181,7 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         .arg(ha1.config())
         .succeed()?;
     let _prometheus = Prometheus::start(
-        &folder.join("prometheus"),
+        &directory.join("prometheus"),
         &format!("{QUICK}{}", job.replace("chinthe-ca.pem", "../first")),
     )?;
     scene
@@ -190,13 +190,16 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
             Prometheus::number("sum(up)") == Some(2.0)
         })?;
 
-    fs::copy(folder.join("ca.key"), folder.join("node.key"))?;
+    fs::copy(directory.join("ca.key"), directory.join("node.key"))?;
     assert!(refusal(ha1)?.contains("the key belongs to another certificate"));
-    fs::write(folder.join("node.pem"), "-----BEGIN CERTIFICATE-----\nMIIB")?;
+    fs::write(
+        directory.join("node.pem"),
+        "-----BEGIN CERTIFICATE-----\nMIIB",
+    )?;
     assert!(refusal(ha1)?.contains("no complete certificate"));
     assert!(is_signed_by("first"));
 
-    create_certificate(folder, "second")?;
+    create_certificate(directory, "second")?;
     ha1.command().arg("reload").succeed()?;
     assert!(is_signed_by("second") && !is_signed_by("first"));
     Ok(())

@@ -190,12 +190,12 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     const NOBODY: u32 = 65534;
-    let theirs = sandbox.folder().join("theirs");
-    let private = sandbox.folder().join("private");
+    let theirs = sandbox.directory().join("theirs");
+    let private = sandbox.directory().join("private");
     fs::create_dir(&theirs)?;
     fs::DirBuilder::new().mode(0o700).create(&private)?;
     if chown(&theirs, Some(NOBODY), None).is_err() {
-        println!("skipped: only root can give a folder to another user");
+        println!("skipped: only root can give a directory to another user");
         return Ok(());
     }
     let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
@@ -230,7 +230,7 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
         assert_refused("upgrade")?;
     }
     symlink(
-        ha1.machine().run_folder().join("admin.sock"),
+        ha1.machine().run_directory().join("admin.sock"),
         theirs.join("admin.sock"),
     )?;
     let refusal = ha1

@@ -124,8 +124,8 @@ pub(crate) struct Alertmanager {
 }
 
 impl Alertmanager {
-    /// Starts Alertmanager in the lab's hub, with shorter times. All its files are in `folder`.
-    pub(crate) fn start(folder: &Path) -> Result<Self, Box<dyn Error>> {
+    /// Starts Alertmanager in the lab's hub, with shorter times. All its files are in `directory`.
+    pub(crate) fn start(directory: &Path) -> Result<Self, Box<dyn Error>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let receiver = "  - name: chinthe\n";
         let url = format!("http://{}/", listener.local_addr()?);
@@ -140,8 +140,8 @@ impl Alertmanager {
             "group_wait: 500ms",
         );
         let text = with(&text, "group_interval: 5m", "group_interval: 500ms");
-        fs::create_dir(folder)?;
-        fs::write(folder.join("alertmanager.yml"), text)?;
+        fs::create_dir(directory)?;
+        fs::write(directory.join("alertmanager.yml"), text)?;
         let (sender, webhook) = mpsc::channel();
         thread::spawn(move || {
             let requests = listener.incoming().flatten();
@@ -153,7 +153,7 @@ impl Alertmanager {
             .args(["--config.file=alertmanager.yml", "--storage.path=data"])
             .args(["--cluster.listen-address=", "--log.level=warn"])
             .arg(format!("--web.listen-address=127.0.0.1:{PORT}"))
-            .current_dir(folder)
+            .current_dir(directory)
             .stdin(Stdio::null())
             .spawn()?;
         let alertmanager = Self {

@@ -29,13 +29,13 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts chromedriver and Chromium in the lab's hub. All their files are in `folder`.
-    pub(crate) fn start(folder: &Path) -> Result<Self, Box<dyn Error>> {
-        fs::create_dir(folder)?;
-        let log = File::create(folder.join("log"))?;
+    /// Starts chromedriver and Chromium in the lab's hub. All their files are in `directory`.
+    pub(crate) fn start(directory: &Path) -> Result<Self, Box<dyn Error>> {
+        fs::create_dir(directory)?;
+        let log = File::create(directory.join("log"))?;
         let driver = Command::new("chromedriver")
             .arg(format!("--port={PORT}"))
-            .env("HOME", folder)
+            .env("HOME", directory)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -57,7 +57,7 @@ impl Browser {
                 "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-quic",
                 "--no-first-run", "--disable-background-networking", "--disable-component-update",
                 "--disable-sync", "--window-size=1280,900",
-                format!("--user-data-dir={}", folder.join("profile").display()),
+                format!("--user-data-dir={}", directory.join("profile").display()),
             ],
             "perfLoggingPrefs": { "enableNetwork": true },
         });

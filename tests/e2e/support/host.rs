@@ -124,7 +124,7 @@ pub(crate) fn flush_neighbours(machine: &Machine) -> Result<(), LabError> {
 }
 
 fn firewall_file(node: &Node) -> PathBuf {
-    node.machine().run_folder().join("firewall.nft")
+    node.machine().run_directory().join("firewall.nft")
 }
 
 /// What an operator opens for a configuration: the ports of services and admin server, VRRP, and

@@ -24,20 +24,20 @@ pub(crate) const ADMIN: &str = "\n[admin]\nlisten = \"0.0.0.0:7781\"\n";
 pub(crate) struct Prometheus(Child);
 
 impl Prometheus {
-    /// Starts Prometheus in the lab's hub. All its files are in `folder`.
+    /// Starts Prometheus in the lab's hub. All its files are in `directory`.
     pub(crate) fn start(
-        folder: &Path,
+        directory: &Path,
         configuration: &str,
     ) -> Result<Self, Box<dyn std::error::Error>> {
-        fs::create_dir(folder)?;
-        let config = folder.join("prometheus.yml");
+        fs::create_dir(directory)?;
+        let config = directory.join("prometheus.yml");
         fs::write(&config, configuration)?;
-        let log = fs::File::create(folder.join("log"))?;
+        let log = fs::File::create(directory.join("log"))?;
         let child = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!(
                 "--storage.tsdb.path={}",
-                folder.join("data").display()
+                directory.join("data").display()
             ))
             .arg(format!("--web.listen-address=127.0.0.1:{PORT}"))
             .arg("--enable-feature=exemplar-storage")

@@ -12,7 +12,7 @@ pub(crate) fn run(command: &mut Command, log: &Path) -> Result<Child, Box<dyn st
     Ok(command.stdout(file.try_clone()?).stderr(file).spawn()?)
 }
 
-/// The folder of `PostgreSQL`'s programs, which Debian does not add to the search path.
+/// The directory of `PostgreSQL`'s programs, which Debian does not add to the search path.
 pub(crate) fn postgres_programs() -> Option<std::path::PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?;
     versions

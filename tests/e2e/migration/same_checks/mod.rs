@@ -86,11 +86,11 @@ read -r status <&3
 exit "$status"
 "#;
 
-/// A lab without daemons, and a folder with the file `tls.pem`, which has a key and its
+/// A lab without daemons, and a directory with the file `tls.pem`, which has a key and its
 /// certificate.
 struct Stage {
     lab: Lab,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Stage {
@@ -102,7 +102,7 @@ impl Stage {
             .config(empty)
             .without_daemons()
             .start()?;
-        let folder = lab.machine("web1")?.run_folder().to_owned();
+        let directory = lab.machine("web1")?.run_directory().to_owned();
         let pem = Command::new("openssl")
             .args([
                 "req",
@@ -122,13 +122,13 @@ impl Stage {
                 "-",
             ])
             .succeed()?;
-        write(&folder.join("tls.pem"), &pem, 0o600)?;
-        Ok(Self { lab, folder })
+        write(&directory.join("tls.pem"), &pem, 0o600)?;
+        Ok(Self { lab, directory })
     }
 
     /// The lines of a row, with the values of its placeholders.
     fn lines(&self, text: &str, port: u16) -> Result<Vec<String>, Box<dyn Error>> {
-        let command = self.folder.join(format!("command-{port}"));
+        let command = self.directory.join(format!("command-{port}"));
         if text.contains("COMMAND") {
             write(&command, COMMAND, 0o755)?;
         }
@@ -138,14 +138,14 @@ impl Stage {
             .replace("ADDRESS2", "192.168.56.12");
         let text = text
             .replace("COMMAND", &command.to_string_lossy())
-            .replace("PEM", &self.folder.join("tls.pem").to_string_lossy());
+            .replace("PEM", &self.directory.join("tls.pem").to_string_lossy());
         Ok(text.split(" | ").map(str::to_owned).collect())
     }
 
     /// Starts haproxy and chinthe with one section for each text and port. `defaults` has the
     /// intervals.
     fn start_haproxy(&self, defaults: &str, sections: &[(&str, u16)]) -> Outcome {
-        let socket = self.folder.join("stats.sock");
+        let socket = self.directory.join("stats.sock");
         let mut file = format!(
             "global\n stats socket {}\n max-spread-checks 500ms\n external-check\n insecure-fork-wanted\n nbthread 1\n",
             socket.display()
@@ -183,13 +183,13 @@ impl Stage {
             .filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo))
             .collect();
         assert!(differences.is_empty(), "{differences:#?}");
-        fs::write(self.folder.join("haproxy.cfg"), file)?;
+        fs::write(self.directory.join("haproxy.cfg"), file)?;
         let mut haproxy = self.lab.machine("ha2")?.command("haproxy");
         run(
             haproxy
                 .args(["-db", "-f"])
-                .arg(self.folder.join("haproxy.cfg")),
-            &self.folder.join("original.log"),
+                .arg(self.directory.join("haproxy.cfg")),
+            &self.directory.join("original.log"),
         )?;
         self.start_chinthe(&imported.toml)
     }
@@ -201,13 +201,13 @@ impl Stage {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.join("original.log")).unwrap_or_default()
+        fs::read_to_string(self.directory.join("original.log")).unwrap_or_default()
     }
 
     fn verdicts_of_haproxy(&self) -> Verdicts {
         let mut table = String::new();
         // Fails while haproxy starts.
-        let _ = UnixStream::connect(self.folder.join("stats.sock")).and_then(|mut stream| {
+        let _ = UnixStream::connect(self.directory.join("stats.sock")).and_then(|mut stream| {
             stream.write_all(b"show stat\n")?;
             stream.read_to_string(&mut table)
         });
@@ -386,7 +386,7 @@ impl Stage {
         let web1 = machine("web1")?;
         let web2 = machine("web2")?;
         let clients = [machine("ha1")?, machine("ha2")?];
-        let tls = script::tls_config(&self.folder.join("tls.pem"))?;
+        let tls = script::tls_config(&self.directory.join("tls.pem"))?;
         let sections: Vec<(&str, u16)> = rows
             .iter()
             .map(|(text, ..)| *text)
@@ -494,16 +494,16 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes");
         let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
-        let folder = &stage.folder;
-        write(&folder.join("keepalived.conf"), &file, 0o644)?;
-        fs::write(folder.join("ipvs.c"), WITHOUT_IPVS)?;
-        Command::new("cc").args(["-shared", "-fPIC", "-o", "ipvs.so", "ipvs.c"]).current_dir(folder).succeed()?;
+        let directory = &stage.directory;
+        write(&directory.join("keepalived.conf"), &file, 0o644)?;
+        fs::write(directory.join("ipvs.c"), WITHOUT_IPVS)?;
+        Command::new("cc").args(["-shared", "-fPIC", "-o", "ipvs.so", "ipvs.c"]).current_dir(directory).succeed()?;
         let mut keepalived = stage.lab.machine("ha2")?.command("keepalived");
-        keepalived.args(["--dont-fork", "--log-console", "--log-detail", "--no-syslog"]).env("LD_PRELOAD", folder.join("ipvs.so"));
+        keepalived.args(["--dont-fork", "--log-console", "--log-detail", "--no-syslog"]).env("LD_PRELOAD", directory.join("ipvs.so"));
         for (option, name) in [("-f", "keepalived.conf"), ("-p", "main.pid"), ("-r", "vrrp.pid"), ("-c", "checkers.pid")] {
-            keepalived.arg(option).arg(folder.join(name));
+            keepalived.arg(option).arg(directory.join(name));
         }
-        run(&mut keepalived, &folder.join("original.log"))?;
+        run(&mut keepalived, &directory.join("original.log"))?;
         stage.start_chinthe(&imported.toml)
     })
 }

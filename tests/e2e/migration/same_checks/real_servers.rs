@@ -94,16 +94,16 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    let folder = &stage.folder;
-    let log = stage.folder.join("nginx.log");
-    fs::write(folder.join("nginx.conf"), NGINX)?;
+    let directory = &stage.directory;
+    let log = stage.directory.join("nginx.log");
+    fs::write(directory.join("nginx.conf"), NGINX)?;
     let mut nginx = stage.lab.machine("web1")?.command("nginx");
     let server = run(
         nginx
             .arg("-p")
-            .arg(folder)
+            .arg(directory)
             .arg("-c")
-            .arg(folder.join("nginx.conf"))
+            .arg(directory.join("nginx.conf"))
             .arg("-e")
             .arg(&log),
         &log,
@@ -158,11 +158,11 @@ pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let stage = Stage::new(sandbox)?;
     let start = |options: &str| -> Result<Child, Box<dyn Error>> {
         let mut server = stage.lab.machine("web1")?.command("env");
-        server.arg("-C").arg(&stage.folder).arg("redis-server");
+        server.arg("-C").arg(&stage.directory).arg("redis-server");
         server
             .args(options.split(' '))
             .args(["--protected-mode", "no", "--save", ""]);
-        run(&mut server, &stage.folder.join("redis.log"))
+        run(&mut server, &stage.directory.join("redis.log"))
     };
     let server = start(
         "--port 6379 --tls-port 6380 --tls-cert-file tls.pem --tls-key-file tls.pem --tls-ca-cert-file tls.pem",
@@ -211,18 +211,18 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     };
     let stage = Stage::new(sandbox)?;
     let web1 = stage.lab.machine("web1")?;
-    let folder = stage.folder.join("postgres");
-    fs::create_dir(&folder)?;
-    fs::copy(stage.folder.join("tls.pem"), folder.join("tls.pem"))?;
+    let directory = stage.directory.join("postgres");
+    fs::create_dir(&directory)?;
+    fs::copy(stage.directory.join("tls.pem"), directory.join("tls.pem"))?;
     let access = "local all all trust\nhost sameuser monitor all scram-sha-256\nhost all postgres all trust\nhostssl all secure all trust\n";
-    fs::write(folder.join("access"), access)?;
+    fs::write(directory.join("access"), access)?;
     Command::new("chown")
         .args(["-R", "postgres"])
-        .arg(&folder)
+        .arg(&directory)
         .succeed()?;
     let command = |program: &Path| {
         let mut command = as_postgres(web1, Path::new("env"));
-        command.arg("-C").arg(&folder).arg(program);
+        command.arg("-C").arg(&directory).arg(program);
         command
     };
     command(&programs.join("initdb"))
@@ -243,13 +243,13 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             "--ssl_key_file=../tls.pem",
             "-k",
         ])
-        .arg(&folder);
-    let server = run(&mut server, &stage.folder.join("postgres.log"))?;
+        .arg(&directory);
+    let server = run(&mut server, &stage.directory.join("postgres.log"))?;
     await_success(
         &stage,
         command(Path::new("psql"))
             .arg("-h")
-            .arg(&folder)
+            .arg(&directory)
             .args(["-c", "CREATE ROLE secure LOGIN"]),
     )?;
     let own = [
@@ -281,20 +281,20 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     }
     let stage = Stage::new(sandbox)?;
     let web1 = stage.lab.machine("web1")?;
-    let folder = stage.folder.display();
+    let directory = stage.directory.display();
     let common = format!(
-        "--no-defaults --datadir={folder}/mariadb --innodb-log-file-size=4M --innodb-buffer-pool-size=8M --user=root --skip-name-resolve"
+        "--no-defaults --datadir={directory}/mariadb --innodb-log-file-size=4M --innodb-buffer-pool-size=8M --user=root --skip-name-resolve"
     );
     web1.command("mariadb-install-db")
         .args(common.split(' '))
         .arg("--auth-root-authentication-method=normal")
         .succeed()?;
     let options = format!(
-        "{common} --socket={folder}/mariadb.sock --ssl-cert={folder}/tls.pem --ssl-key={folder}/tls.pem"
+        "{common} --socket={directory}/mariadb.sock --ssl-cert={directory}/tls.pem --ssl-key={directory}/tls.pem"
     );
     let server = run(
         web1.command("mariadbd").args(options.split(' ')),
-        &stage.folder.join("mariadb.log"),
+        &stage.directory.join("mariadb.log"),
     )?;
     let users = "CREATE USER monitor, locked IDENTIFIED BY 'x'; CREATE USER secure REQUIRE SSL; CREATE DATABASE shop; \
                  GRANT SELECT ON shop.* TO secure";
@@ -303,7 +303,7 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         web1.command("mariadb").args([
             "--no-defaults",
             "-uroot",
-            &format!("-S{folder}/mariadb.sock"),
+            &format!("-S{directory}/mariadb.sock"),
             "-e",
             users,
         ]),
@@ -335,11 +335,11 @@ myhostname = mail.example
 inet_protocols = ipv4
 mail_owner = mail
 setgid_group = news
-queue_directory = FOLDER/queue
-data_directory = FOLDER/data
+queue_directory = DIRECTORY/queue
+data_directory = DIRECTORY/data
 daemon_directory = ROOT/usr/lib/postfix/sbin
 shlib_directory = no
-meta_directory = FOLDER
+meta_directory = DIRECTORY
 import_environment = MAIL_CONFIG LD_LIBRARY_PATH
 smtpd_peername_lookup = no
 local_recipient_maps =
@@ -356,7 +356,7 @@ proxymap unix - - n - - proxymap
 ";
 
 /// Debian's Postfix can't be installed beside another mail server. So `tests/run` unpacks it, and
-/// names the folder in this variable.
+/// names the directory in this variable.
 const POSTFIX_ROOT: &str = "CHINTHE_POSTFIX";
 
 pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
@@ -370,30 +370,30 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    let folder = stage.folder.join("postfix");
+    let directory = stage.directory.join("postfix");
     for name in ["data", "queue/pid", "queue/private", "queue/public"] {
-        fs::create_dir_all(folder.join(name))?;
+        fs::create_dir_all(directory.join(name))?;
     }
     Command::new("chown")
         .args(["mail", "data", "queue/private", "queue/public"])
-        .current_dir(&folder)
+        .current_dir(&directory)
         .succeed()?;
     fs::write(
-        folder.join("main.cf"),
+        directory.join("main.cf"),
         POSTFIX
-            .replace("FOLDER", &folder.to_string_lossy())
+            .replace("DIRECTORY", &directory.to_string_lossy())
             .replace("ROOT", &root.to_string_lossy()),
     )?;
-    fs::write(folder.join("master.cf"), POSTFIX_SERVICES)?;
+    fs::write(directory.join("master.cf"), POSTFIX_SERVICES)?;
     let mut master = stage
         .lab
         .machine("web1")?
         .command(root.join("usr/lib/postfix/sbin/master"));
     master
         .arg("-c")
-        .arg(&folder)
+        .arg(&directory)
         .env("LD_LIBRARY_PATH", root.join("usr/lib/postfix"));
-    let server = run(&mut master, &folder.join("log"))?;
+    let server = run(&mut master, &directory.join("log"))?;
     let cases = [
         ("option smtpchk", 25, Up),
         (

@@ -245,7 +245,7 @@ pub(super) fn flap_check(it: &mut Recording<'_>) -> Outcome {
     let lab = &it.stage.lab;
     let ha1 = lab.node("ha1")?;
     for (number, is_up) in [("1", 0.0), ("0", 1.0)].repeat(3) {
-        fs::write(ha1.machine().run_folder().join("demote"), number)?;
+        fs::write(ha1.machine().run_directory().join("demote"), number)?;
         let result = || {
             ha1.metric("chinthe_check_up{check=\"demote\"}")
                 .ok()
