@@ -14,25 +14,24 @@ use super::{Case, Finding, in_parallel};
 use chinthe_wire::beacon;
 
 /// The longest wait. With longer advertisement intervals a beacon may not arrive in this time.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     // One VIP that another node holds, for each interface.
     let held_elsewhere = case.vips_on_networks().filter_map(|vip| {
         let holder = holder(case, vip).filter(|holder| *holder != case.identity.name)?;
-        let patience = vip.advertisement_interval * 4;
-        (patience <= PATIENCE)
-            .then_some((vip.interface.on(&case.identity.name)?, (holder, patience)))
+        let timeout = vip.advertisement_interval * 4;
+        (timeout <= TIMEOUT).then_some((vip.interface.on(&case.identity.name)?, (holder, timeout)))
     });
     let held_elsewhere: BTreeMap<_, _> = held_elsewhere.collect();
-    let findings = in_parallel(held_elsewhere, |(interface, (holder, patience))| {
-        judge(interface, &holder, patience)
+    let findings = in_parallel(held_elsewhere, |(interface, (holder, timeout))| {
+        judge(interface, &holder, timeout)
     });
     findings.into_iter().flatten().collect()
 }
 
-fn judge(interface: &str, holder: &str, patience: Duration) -> Option<Finding> {
-    match receive(interface, patience) {
+fn judge(interface: &str, holder: &str, timeout: Duration) -> Option<Finding> {
+    match receive(interface, timeout) {
         Ok(()) => Some(Finding::ok(format!(
             "multicast advertisements of `{holder}` arrive on `{interface}`"
         ))),
@@ -52,13 +51,13 @@ fn judge(interface: &str, holder: &str, patience: Duration) -> Option<Finding> {
 }
 
 /// Waits for any beacon. The daemon still receives it, too.
-fn receive(interface: &str, patience: Duration) -> io::Result<()> {
+fn receive(interface: &str, timeout: Duration) -> io::Result<()> {
     let mut socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind_device(Some(interface.as_bytes()))?;
     socket.bind(&SocketAddrV4::new(beacon::GROUP, beacon::PORT).into())?;
     let index = name_to_index(&socket, interface)?;
     socket.join_multicast_v4_n(&beacon::GROUP, &InterfaceIndexOrAddress::Index(index))?;
-    socket.set_read_timeout(Some(patience))?;
+    socket.set_read_timeout(Some(timeout))?;
     socket.read(&mut [0; 64]).map(drop)
 }

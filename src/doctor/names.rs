@@ -10,7 +10,7 @@ use super::{Case, Finding, in_parallel};
 use chinthe_config::Endpoint;
 use chinthe_config::identity::Host;
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The addresses of a host name, or why there are none.
 pub(super) fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
@@ -21,7 +21,7 @@ pub(super) fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> 
     thread::Builder::new()
         .spawn(lookup)
         .map_err(|error| error.to_string())?;
-    match result.recv_timeout(PATIENCE) {
+    match result.recv_timeout(TIMEOUT) {
         Ok(Ok(addresses)) => Ok(addresses),
         Ok(Err(error)) => Err(format!("the name `{name}` doesn't resolve: {error}")),
         Err(_) => Err(format!(

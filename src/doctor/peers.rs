@@ -27,7 +27,7 @@ use chinthe_wire::seal::{Channel, Envelope, Keyring, MAX_DATAGRAM, Opened, Rejec
 use chinthe_wire::{member_id, message, random};
 
 /// How long the nodes have for their answers.
-const PATIENCE: Duration = Duration::from_millis(1300);
+const TIMEOUT: Duration = Duration::from_millis(1300);
 const QUERY_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest wait for the next datagram.
 const POLL_TIME: Timespec = Timespec {
@@ -84,7 +84,7 @@ pub(super) fn contact(case: &Case, secret: Option<&Secret>) -> Vec<Peer> {
     let mut buffer = vec![0; MAX_DATAGRAM];
     let started = Instant::now();
     let mut next_query = Instant::now();
-    while started.elapsed() < PATIENCE && !peers.iter().all(|peer| peer.is_settled(inbox.is_some()))
+    while started.elapsed() < TIMEOUT && !peers.iter().all(|peer| peer.is_settled(inbox.is_some()))
     {
         if Instant::now() >= next_query {
             next_query += QUERY_INTERVAL;

@@ -15,7 +15,7 @@ use chinthe_core::{Mac, VipState};
 /// connection.
 const DISCARD: u16 = 9;
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
-const PATIENCE: Duration = Duration::from_millis(1200);
+const TIMEOUT: Duration = Duration::from_millis(1200);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = in_parallel(case.vip_addresses(), |(vip, ip)| {
@@ -176,7 +176,7 @@ fn send_and_connect(ip: IpAddr) -> bool {
     if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
         let _ = socket.send_to(&[], address);
     }
-    match TcpStream::connect_timeout(&address, PATIENCE) {
+    match TcpStream::connect_timeout(&address, TIMEOUT) {
         Ok(_) => true,
         Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
     }

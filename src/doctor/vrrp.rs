@@ -13,7 +13,7 @@ use super::{Case, Finding};
 use chinthe_wire::vrrp::{Advertisement, GROUP, PROTOCOL};
 
 /// Two advertisement intervals of the default, 1 s, and a little more.
-const PATIENCE: Duration = Duration::from_millis(2200);
+const TIMEOUT: Duration = Duration::from_millis(2200);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -101,7 +101,7 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
     let mut routers = BTreeMap::new();
     let mut buffer = [0; 2048];
     loop {
-        let left = PATIENCE.saturating_sub(started.elapsed());
+        let left = TIMEOUT.saturating_sub(started.elapsed());
         if left.is_zero() {
             return Ok(routers);
         }

@@ -9,7 +9,7 @@ use super::counters::Bytes;
 
 /// A client that closes after this time without a reply has given up. One that expects no reply
 /// closes at once.
-const PATIENCE: Duration = Duration::from_secs(1);
+const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a connection that had a backend has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -88,7 +88,7 @@ impl Exchange {
     pub(super) fn ending(self, end: End, age: Duration) -> Ending {
         match (self, end) {
             (Self::Ends(ending), _) => ending,
-            (Self::Requested, End::Closed) if age >= PATIENCE => Ending::NoReply,
+            (Self::Requested, End::Closed) if age >= NO_REPLY_TIMEOUT => Ending::NoReply,
             (_, End::Closed) => Ending::Normal,
             (_, End::ClientReset) => Ending::ClientReset,
             (_, End::BackendReset) => Ending::BackendReset,
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_client_that_sends_and_closes_at_once_expects_no_reply() {
         assert_eq!(
-            Exchange::Requested.ending(End::Closed, PATIENCE / 2),
+            Exchange::Requested.ending(End::Closed, NO_REPLY_TIMEOUT / 2),
             Ending::Normal
         );
     }

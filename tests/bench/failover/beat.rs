@@ -25,7 +25,7 @@ const VRRP: u8 = 112;
 pub(crate) fn await_beat(
     listener: &Machine,
     holder: &Machine,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<bool> {
     let socket = || {
         Socket::new(
@@ -35,7 +35,7 @@ pub(crate) fn await_beat(
         )
     };
     let mut socket = listener.namespace().within(socket)?;
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let mut frame = [0; 64];
     loop {
         let left = end.saturating_duration_since(Instant::now());

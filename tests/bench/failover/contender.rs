@@ -72,15 +72,15 @@ pub(crate) const CONTENDERS: [Contender; 31] = [
     contender("majority-3", Kind::MAJORITY, 3),
     contender("majority-5", Kind::MAJORITY, 5),
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("none-2-250ms", Kind::FENCED, 2)
     },
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("none-3-250ms", Kind::FENCED, 3)
     },
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("majority-3-250ms", Kind::MAJORITY, 3)
     },
     contender("expert-3", Kind::Expert, 3),
@@ -92,21 +92,21 @@ pub(crate) const CONTENDERS: [Contender; 31] = [
     contender("none-8", Kind::FENCED, 8),
     contender("majority-8", Kind::MAJORITY, 8),
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("majority-8-250ms", Kind::MAJORITY, 8)
     },
     contender("expert-16", Kind::Expert, 16),
     contender("none-16", Kind::FENCED, 16),
     contender("majority-16", Kind::MAJORITY, 16),
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("majority-16-250ms", Kind::MAJORITY, 16)
     },
     contender("expert-32", Kind::Expert, 32),
     contender("none-32", Kind::FENCED, 32),
     contender("majority-32", Kind::MAJORITY, 32),
     Contender {
-        hang_timeout: IMPATIENT,
+        hang_timeout: SHORT_HANG_TIMEOUT,
         ..contender("majority-32-250ms", Kind::MAJORITY, 32)
     },
     contender("unfenced-2", Kind::UNFENCED, 2),
@@ -151,7 +151,7 @@ const fn contender(name: &'static str, kind: Kind, nodes: usize) -> Contender {
 const USUAL: Duration = Duration::from_millis(100);
 /// The default of `cluster.hang_timeout`, and the value for the fastest failovers.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(2);
-const IMPATIENT: Duration = Duration::from_millis(250);
+const SHORT_HANG_TIMEOUT: Duration = Duration::from_millis(250);
 /// Larger clusters have only the fault `scale`.
 const SMALL: usize = 5;
 /// The IPv6 VIP.
@@ -249,7 +249,7 @@ impl Contender {
             fault == Fault::Scale
         } else if self.kind == Kind::Expert && self.nodes == 3 {
             fault.is_overload()
-        } else if self.hang_timeout == IMPATIENT {
+        } else if self.hang_timeout == SHORT_HANG_TIMEOUT {
             let is_hang = matches!(fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth);
             let is_silence = matches!(
                 fault,
@@ -269,7 +269,7 @@ impl Contender {
     }
 
     /// The time limit for a failover.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         match self.kind {
             // Three intervals, the skew time, and the interval of the check script.
             Kind::Post => Duration::from_secs(9),

@@ -27,7 +27,7 @@ const BACKENDS_PER_SERVICE: usize = 100;
 /// The first announcements and the checks that confirm the verdicts are over after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(12);
 const WINDOW: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of one contender with one size.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -138,7 +138,7 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
         }
     }
     let client = lab.client(ClientPlan::of(TARGET))?;
-    lab.wait_for("the first answer", PATIENCE, || {
+    lab.wait_for("the first answer", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
     })?;
     let mut sample = Sample {
@@ -178,14 +178,18 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
     }
 
     let client = lab.client(ClientPlan::of(TARGET))?;
-    lab.wait_for("an answer", PATIENCE, || client.first_answer().is_some())?;
+    lab.wait_for("an answer", WAIT_TIMEOUT, || {
+        client.first_answer().is_some()
+    })?;
     let began = Instant::now();
     match rivals.first_mut() {
         Some(rival) => rival.power_off(holder.machine())?,
         None => holder.power_off()?,
     }
     let off_at = Instant::now();
-    lab.wait_for("the takeover", PATIENCE, || client.answered_since(off_at))?;
+    lab.wait_for("the takeover", WAIT_TIMEOUT, || {
+        client.answered_since(off_at)
+    })?;
     Ok(Sample {
         gap: client.gap(began),
         ..sample

@@ -24,7 +24,7 @@ const MOST_LATENESS: f64 = 0.25;
 const SLOW_START: Duration = Duration::from_secs(5);
 /// The other node has learnt of a change, and has applied it, after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn main() -> Result<ExitCode> {
     println!("| VIPs, backends | change | takes | moves | control loop at most this late |");
@@ -71,10 +71,14 @@ fn measure(sandbox: Sandbox, vips: usize, backends: usize) -> Result<()> {
         // Each status of 10,000 backends takes a part of the machine.
         let has_settled =
             || lab.nodes().iter().all(has_count) || holds_within(Duration::from_secs(1), || false);
-        Ok(lab.wait_for(&format!("{count} usable backends"), PATIENCE, has_settled)?)
+        Ok(lab.wait_for(
+            &format!("{count} usable backends"),
+            WAIT_TIMEOUT,
+            has_settled,
+        )?)
     };
     await_usable(backends)?;
-    lab.wait_for("the VIPs", PATIENCE, || {
+    lab.wait_for("the VIPs", WAIT_TIMEOUT, || {
         holds(holder).is_ok_and(|holds| holds.iter().all(|(name, _)| name == HOLDER))
     })?;
     holds_within(SLOW_START + SETTLE_TIME, || false);

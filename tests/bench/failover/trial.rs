@@ -122,7 +122,7 @@ const MOST_BESIDE: Duration = Duration::from_secs(90);
 impl Trial {
     /// The duration of the fault.
     pub(crate) fn watch(&self) -> Watch {
-        let most = self.contender.patience();
+        let most = self.contender.timeout();
         let exactly = |time: Duration| Watch::exactly(time.min(self.longest));
         match self.fault {
             Fault::Freeze | Fault::FreezeBoth => exactly(FROZEN),
@@ -182,7 +182,7 @@ impl Trial {
             (Fault::CutOff, Kind::Expert) => HEALED_EXPERTLY,
             (Fault::CutOff, Kind::Chinthe { .. }) => HEALED,
             // Longer than the interval of the check script.
-            (_, Kind::Post) => self.contender.patience(),
+            (_, Kind::Post) => self.contender.timeout(),
             (_, Kind::Expert | Kind::Chinthe { .. }) => AT_HOME,
         };
         Some(Watch {

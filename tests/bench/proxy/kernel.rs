@@ -22,7 +22,7 @@ const CONTENDERS: [&str; 3] = ["direct", "haproxy", "kernel"];
 const GENERATORS: u16 = 2;
 /// The clients of each generator.
 const CLIENTS: usize = 32;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A load generator, and the address at which each contender leads to its backend.
 struct Generator {
@@ -149,7 +149,7 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
         fs::write(node.config(), &config)?;
         node.start()?;
     }
-    lab.wait_for("the cluster", PATIENCE, || {
+    lab.wait_for("the cluster", WAIT_TIMEOUT, || {
         ha1.command()
             .arg("status")
             .output()
@@ -157,7 +157,7 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
     })?;
     let client = lab.machine("client")?.namespace();
     for target in generators.iter().flat_map(|generator| generator.targets) {
-        lab.wait_for("a connection", PATIENCE, || {
+        lab.wait_for("a connection", WAIT_TIMEOUT, || {
             client.within(|| TcpStream::connect(target)).is_ok()
         })?;
     }

@@ -173,7 +173,7 @@ impl Load {
             return Ok(());
         }
         let mut opened = 0;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.warm < clients {
             // Not more at once than the accept queue allows.
             while opened < clients && opened < self.warm + 64 {
@@ -216,7 +216,7 @@ impl Load {
         let began = Instant::now();
         let deadline = match until {
             Until::Over(time) => began + time,
-            Until::Count(_) => began + PATIENCE,
+            Until::Count(_) => began + WAIT_TIMEOUT,
         };
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -273,9 +273,9 @@ impl Load {
         Ok(())
     }
 
-    fn turn(&mut self, patience: Duration) -> Result<()> {
+    fn turn(&mut self, timeout: Duration) -> Result<()> {
         let mut events = self.events.take().context("one turn at a time")?;
-        let polled = self.poll.poll(&mut events, Some(patience));
+        let polled = self.poll.poll(&mut events, Some(timeout));
         for event in &events {
             let Token(token) = event.token();
             if token >= BACKENDS {
@@ -542,4 +542,4 @@ const BACKLOG: i32 = 4096;
 /// The size of a write in bulk transfers; fits into the CPU's cache.
 const BUFFER: usize = 128 * 1024;
 const DISCARDED: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

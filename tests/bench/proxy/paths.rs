@@ -20,7 +20,7 @@ const SERVICES: u16 = 10;
 /// The most that the checks may cost a node, in percent of a core. A single round is too inexact to
 /// be held to it.
 const LIMIT: f64 = 0.2;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
     match enter(|sandbox| {
@@ -113,7 +113,7 @@ fn sample(lab: &Lab, file: &str, window: Duration) -> Result<Vec<f64>> {
             .output()
             .is_ok_and(|output| output.status.success())
     };
-    lab.wait_for("the cluster", PATIENCE, || succeeds(&["status"]))?;
+    lab.wait_for("the cluster", WAIT_TIMEOUT, || succeeds(&["status"]))?;
     lab.nodes()
         .iter()
         .try_for_each(|node| fs::write(node.config(), file))?;

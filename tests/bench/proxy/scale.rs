@@ -29,7 +29,7 @@ const QUOTA: (u32, u32) = (5000, 50_000);
 /// The port of the services, and one that stays on the holder.
 const PORT: u16 = 8000;
 const OTHER_PORT: u16 = 8001;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A control group for the proxy's threads of each node. They are removed when this is dropped.
 pub(crate) struct Quotas(Vec<PathBuf>);
@@ -240,7 +240,7 @@ pub(crate) fn await_shares(lab: &Lab, count: usize) -> Result<()> {
             .as_object()
             .is_some_and(|shares| shares.len() == count)
     };
-    Ok(lab.wait_for("the shares", PATIENCE, || {
+    Ok(lab.wait_for("the shares", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(has_shares)
     })?)
 }

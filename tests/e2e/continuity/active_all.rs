@@ -15,7 +15,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker, on_hub};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, PATIENCE, VIP};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300)
@@ -84,7 +84,7 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     let mut continue_all = |after: &str| -> Outcome {
         let since = Instant::now();
         eprintln!("{:.1?}: {after}", since - began);
-        lab.wait_for(&format!("progress after {after}"), PATIENCE, || {
+        lab.wait_for(&format!("progress after {after}"), WAIT_TIMEOUT, || {
             sessions.have_progressed_since(since)
         })?;
         echo(&open).map_err(|error| format!("after {after}: {error}"))?;
@@ -120,7 +120,7 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
         timeout: Duration::from_millis(900),
         ..plan
     })?;
-    lab.wait_for("an answer", PATIENCE, || client.total().answered() > 0)?;
+    lab.wait_for("an answer", WAIT_TIMEOUT, || client.total().answered() > 0)?;
     if cluster.is_routed {
         racks::silence(2)?;
     } else {
@@ -130,7 +130,7 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     cluster.node(2).power_off()?;
     cluster.await_shares(&without(2))?;
     let recovered_at = Instant::now();
-    lab.wait_for("more answers", PATIENCE, || {
+    lab.wait_for("more answers", WAIT_TIMEOUT, || {
         client.tally(recovered_at).answered() > 100
     })?;
     client.finish();
@@ -185,7 +185,7 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
             })?;
             socket
                 .connect(target)
-                .and_then(|()| socket.set_read_timeout(Some(PATIENCE)))?;
+                .and_then(|()| socket.set_read_timeout(Some(WAIT_TIMEOUT)))?;
             socket.send(b"hello")?;
             assert_eq!(socket.recv(&mut [0; 16])?, 5);
         }
@@ -252,7 +252,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
         || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
     cluster
         .lab
-        .wait_for("the node's doctor to report it", PATIENCE, is_named)?;
+        .wait_for("the node's doctor to report it", WAIT_TIMEOUT, is_named)?;
     let is_degraded = || {
         cluster
             .node(1)
@@ -263,7 +263,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
     };
     cluster
         .lab
-        .wait_for("the holder to report it", PATIENCE, is_degraded)?;
+        .wait_for("the holder to report it", WAIT_TIMEOUT, is_degraded)?;
     on_hub("nft delete table netdev switch")?;
     cluster.await_shares(&[1, 2, 3])?;
 
@@ -400,7 +400,7 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
     let _from_port_179 = cluster.on_client(|| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 179)).into())?;
-        socket.connect_timeout(&ha1.into(), PATIENCE)?;
+        socket.connect_timeout(&ha1.into(), WAIT_TIMEOUT)?;
         Ok(socket)
     })?;
     switch_sessions(&[1, 3], "disable")?;
@@ -429,7 +429,7 @@ fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> 
     cluster.tell(1, "reload --cluster")?;
     cluster.await_well()?;
     let [target, _] = cluster.targets(ECHO_PORT);
-    let refusal = cluster.on_client(|| Ok(TcpStream::connect_timeout(&target, PATIENCE)))?;
+    let refusal = cluster.on_client(|| Ok(TcpStream::connect_timeout(&target, WAIT_TIMEOUT)))?;
     assert_eq!(
         refusal.map(drop).map_err(|error| error.kind()),
         Err(io::ErrorKind::ConnectionRefused)
@@ -479,7 +479,7 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
             .succeed()
             .expect("nft works")
     };
-    lab.wait_for("the node's frame", PATIENCE, || {
+    lab.wait_for("the node's frame", WAIT_TIMEOUT, || {
         !listing().contains("packets 0")
     })?;
     assert!(listing().contains("packets 1 "), "{}", listing());
@@ -496,7 +496,7 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
             .succeed()
             .is_ok_and(|all| all.contains("10.99.0.1/"))
     };
-    lab.wait_for("another tunnel", PATIENCE, has_vip)?;
+    lab.wait_for("another tunnel", WAIT_TIMEOUT, has_vip)?;
     cluster.await_shares(&[1, 2, 3])?;
     // A FIN that arrives during one of the faults below may never reach its node. That node would
     // then wait for the connection when it stops, as it does for any idle client.
@@ -506,7 +506,7 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
             .count("active", "echo", &[1, 2, 3])
             .is_ok_and(|open| open == [0; 3])
     };
-    lab.wait_for("the connections to end", PATIENCE, are_closed)?;
+    lab.wait_for("the connections to end", WAIT_TIMEOUT, are_closed)?;
 
     for node in [2, 1] {
         cluster.node(node).stop_daemon()?;
@@ -519,9 +519,9 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     ha1.terminate()?;
     cluster.await_shares(&[3])?;
     cluster.connect(10)?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     for node in [ha1, ha2] {
-        lab.wait_for("the VIP to be gone", PATIENCE, || {
+        lab.wait_for("the VIP to be gone", WAIT_TIMEOUT, || {
             !scene::has_address(node.machine(), cluster.vip[0])
         })?;
     }
@@ -569,7 +569,7 @@ fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: San
             .status()
             .is_ok_and(|status| status["vips"][0]["path_checks"].is_object())
     };
-    lab.wait_for("a path check", PATIENCE, is_checked)?;
+    lab.wait_for("a path check", WAIT_TIMEOUT, is_checked)?;
     cluster
         .node(1)
         .machine()
@@ -617,9 +617,9 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
         };
         cluster
             .lab
-            .wait_for("the routes", PATIENCE, || count_routes() == 3)?;
+            .wait_for("the routes", WAIT_TIMEOUT, || count_routes() == 3)?;
         let target = SocketAddr::new(address.parse()?, ECHO_PORT);
-        let connect = |_| TcpStream::connect_timeout(&target, PATIENCE);
+        let connect = |_| TcpStream::connect_timeout(&target, WAIT_TIMEOUT);
         echo(&cluster.on_client(|| (0..30).map(connect).collect::<io::Result<Vec<_>>>())?)?;
         cluster.await_well()?;
     }

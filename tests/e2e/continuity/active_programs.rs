@@ -19,7 +19,7 @@ use crate::support::active_cluster::{Cluster, config};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker};
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -206,7 +206,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     );
     assert!(shares.len() == 3 && shares.values().all(|share| *share >= 60));
     for node in lab.nodes() {
-        lab.wait_for("the client's addresses in the log", PATIENCE, || {
+        lab.wait_for("the client's addresses in the log", WAIT_TIMEOUT, || {
             let log = fs::read_to_string(log_of(node)).unwrap_or_default();
             log.contains("10.0.100.2") && log.contains("fd00:100::2")
         })?;
@@ -236,7 +236,7 @@ fn await_counts(cluster: &Cluster, counts: &BTreeMap<String, usize>) -> Outcome 
     let ha2 = cluster.node(2);
     let texts = counts.iter().map(|(node, open)| format!("{node} {open}"));
     let text = texts.collect::<Vec<_>>().join(", ");
-    cluster.lab.wait_for(&text, PATIENCE, || {
+    cluster.lab.wait_for(&text, WAIT_TIMEOUT, || {
         cluster
             .tell(2, "status")
             .is_ok_and(|status| status.contains(&text))
@@ -269,7 +269,7 @@ fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<d
         sockets.is_ok_and(|sockets| !sockets.is_empty())
     };
     assert!(
-        holds_within(PATIENCE, listens),
+        holds_within(WAIT_TIMEOUT, listens),
         "{} doesn't start",
         server.program
     );

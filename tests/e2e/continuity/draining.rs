@@ -14,7 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
+use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait)
@@ -96,7 +96,7 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
     let ha2 = scene.node("ha2")?;
     let first = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || {
+    scene.lab.wait_for("ha1 to count them", WAIT_TIMEOUT, || {
         kept(ha1) >= CONNECTIONS as f64
     })?;
     let status = ha1.status()?;
@@ -112,24 +112,26 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
     let moved = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || {
+        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             first.have_progressed_since(moved) && second.have_progressed_since(moved)
         })?;
     scene.moves_to("ha1", |lab| tell(lab, &["ready", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha2 to count its own", PATIENCE, || {
-        kept(ha2) >= CONNECTIONS as f64
-    })?;
+    scene
+        .lab
+        .wait_for("ha2 to count its own", WAIT_TIMEOUT, || {
+            kept(ha2) >= CONNECTIONS as f64
+        })?;
     let moved = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || {
+        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             first.have_progressed_since(moved) && second.have_progressed_since(moved)
         })?;
     assert_all_survive(first);
     assert_all_survive(second);
     scene.assert_one_answerer();
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
             leftovers(node.machine()).is_empty()
         })?;
     }
@@ -144,19 +146,19 @@ fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: S
     let stopping = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || {
+        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(stopping)
         })?;
     assert!(ha1.daemon().is_ok(), "it waits for them");
     assert_all_survive(sessions);
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     assert_eq!(leftovers(ha1.machine()), "");
 
     scene.moves_to("ha1", |_| ha1.start())?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |_| ha1.terminate())?;
     ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(sessions.finish().survived < CONNECTIONS);
     Ok(())
 }
@@ -172,10 +174,10 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     tell(&scene.lab, &["reload"])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || {
+    scene.lab.wait_for("ha1 to count them", WAIT_TIMEOUT, || {
         kept(ha1) >= CONNECTIONS as f64
     })?;
-    scene.lab.wait_for("nothing to be left", PATIENCE, || {
+    scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
         leftovers(ha1.machine()).is_empty()
     })?;
     assert!(sessions.finish().survived < CONNECTIONS);
@@ -190,7 +192,7 @@ fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
     };
     Ok(scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, have_progressed)?)
+        .wait_for("all connections to continue", WAIT_TIMEOUT, have_progressed)?)
 }
 
 fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
@@ -225,7 +227,7 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     reload(&text)?;
     let mut all = vec![scene.lab.sessions(CONNECTIONS)?];
     reload(&text.replace("ha2 = 100", "ha2 = 110"))?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for next in ["ha3", "ha2", "ha1"] {
         all.push(scene.lab.sessions(CONNECTIONS)?);
         await_progress(&scene, &all)?;
@@ -238,7 +240,7 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     all.into_iter().for_each(assert_all_survive);
     scene.assert_one_answerer();
     for node in scene.lab.nodes() {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
             leftovers(node.machine()).is_empty()
         })?;
     }
@@ -256,7 +258,9 @@ fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(
     let began = Instant::now();
     tell(&lab, &["move", "vi_1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("ha1 to count the connection", PATIENCE, || kept(ha1) > 0.0)?;
+    lab.wait_for("ha1 to count the connection", WAIT_TIMEOUT, || {
+        kept(ha1) > 0.0
+    })?;
     assert_is_answered(open)?;
     assert_eq!(client.tally(began).failed(), 0);
     Ok(())
@@ -270,7 +274,7 @@ fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outc
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.moves_to("ha1", |_| ha2.power_off())?;
     await_progress(&scene, &sessions)?;
-    scene.lab.wait_for("nothing to be left", PATIENCE, || {
+    scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
         leftovers(ha1.machine()).is_empty()
     })?;
 
@@ -279,7 +283,7 @@ fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outc
     assert_ne!(leftovers(ha2.machine()), "");
     ha1.kill9_daemon()?;
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", PATIENCE, || {
+        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
             leftovers(node.machine()).is_empty()
         })?;
     }
@@ -337,13 +341,13 @@ fn move_while_half_open(scene: &Scene) -> Outcome {
     let client = scene.lab.machine("client")?.namespace();
     let _proxied = client.within(|| TcpStream::connect((VIP, 81)))?;
     let connecting = std::thread::spawn(move || {
-        client.within(|| TcpStream::connect_timeout(&TARGET.into(), PATIENCE))
+        client.within(|| TcpStream::connect_timeout(&TARGET.into(), WAIT_TIMEOUT))
     });
     let is_half_open =
         || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
     scene
         .lab
-        .wait_for("the backend to answer", PATIENCE, is_half_open)?;
+        .wait_for("the backend to answer", WAIT_TIMEOUT, is_half_open)?;
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
     let open = connecting.join().expect("it does not panic")?;
     let requests = "table ip test { chain output { type filter hook output priority 0; \
@@ -438,12 +442,12 @@ fn move_without_client(scene: &Scene, to: &str) -> Outcome {
         scene.arp_monitor.holder().as_deref() == Some(to)
             && scene.arp_monitor.announcements(to) > before
     };
-    Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
+    Ok(scene.lab.wait_for("the move", WAIT_TIMEOUT, has_moved)?)
 }
 
 /// Sends a request. The server closes the connection first.
 fn assert_is_answered(mut open: TcpStream) -> Outcome {
-    open.set_read_timeout(Some(PATIENCE))?;
+    open.set_read_timeout(Some(WAIT_TIMEOUT))?;
     open.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
     open.read_to_string(&mut answer)?;

@@ -12,7 +12,7 @@ use chinthe_lab::{Lab, Node, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::change;
-use crate::support::scene::{self, PATIENCE, VIP, has_vip, sum};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_vip, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_proxy_passes_all_scenarios),
@@ -90,7 +90,7 @@ fn run(sandbox: Sandbox, mode: &'static str, scenarios: &[(&str, Scenario)]) -> 
     let node = lab.node("ha1")?;
     std::fs::write(node.config(), cluster())?;
     node.start()?;
-    lab.wait_for("the VIP", PATIENCE, || has_vip(node.machine()))?;
+    lab.wait_for("the VIP", WAIT_TIMEOUT, || has_vip(node.machine()))?;
     for (port, (name, scenario)) in (7000..).zip(scenarios) {
         eprintln!("{mode}: {name}");
         scenario(&Service {
@@ -182,7 +182,7 @@ impl Service<'_> {
     }
 
     fn await_metric(&self, family: &str, value: u16) -> Outcome {
-        self.await_metric_within(PATIENCE, family, value)
+        self.await_metric_within(WAIT_TIMEOUT, family, value)
     }
 
     fn await_metric_within(&self, limit: Duration, family: &str, value: u16) -> Outcome {
@@ -197,8 +197,8 @@ impl Service<'_> {
     fn connect(&self, byte: u8) -> Result<(TcpStream, u8), Box<dyn Error>> {
         let client = self.lab.machine("client")?.namespace();
         let target = (VIP, self.port).into();
-        let stream = client.within(|| TcpStream::connect_timeout(&target, PATIENCE))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = client.within(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         let backend = ask(&stream, byte)?;
         Ok((stream, backend))
     }
@@ -209,11 +209,11 @@ impl Service<'_> {
             self.connect(b'.')
                 .is_ok_and(|(_, reached)| reached == backend)
         };
-        Ok(self
-            .lab
-            .wait_for(&format!("clients to reach web{backend}"), PATIENCE, || {
-                (0..count).all(is_reached)
-            })?)
+        Ok(self.lab.wait_for(
+            &format!("clients to reach web{backend}"),
+            WAIT_TIMEOUT,
+            || (0..count).all(is_reached),
+        )?)
     }
 
     fn sender(&self, address: Ipv4Addr, port: u16) -> Result<UdpSocket, Box<dyn Error>> {
@@ -236,9 +236,11 @@ impl Service<'_> {
 
     fn await_answer(&self, socket: &UdpSocket, backend: u8) -> Outcome {
         let is_answered = || exchange(socket).is_ok_and(|answer| answer == backend);
-        Ok(self
-            .lab
-            .wait_for(&format!("an answer of web{backend}"), PATIENCE, is_answered)?)
+        Ok(self.lab.wait_for(
+            &format!("an answer of web{backend}"),
+            WAIT_TIMEOUT,
+            is_answered,
+        )?)
     }
 }
 
@@ -269,9 +271,11 @@ fn first_check(service: &Service<'_>) -> Outcome {
 
 fn no_backend(service: &Service<'_>) -> Outcome {
     service.configure("", &[1])?;
-    service.lab.wait_for("the check to fail", PATIENCE, || {
-        scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
-    })?;
+    service
+        .lab
+        .wait_for("the check to fail", WAIT_TIMEOUT, || {
+            scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
+        })?;
     let error = service
         .connect(b'.')
         .err()
@@ -314,7 +318,7 @@ fn half_closed(service: &Service<'_>) -> Outcome {
     // The end takes two comparisons of the kernel's entries. They are up to 20 s apart if the
     // machine has many entries.
     service.await_metric_within(
-        Duration::from_secs(40) + PATIENCE,
+        Duration::from_secs(40) + WAIT_TIMEOUT,
         "chinthe_service_connections_active",
         0,
     )
@@ -336,9 +340,11 @@ fn counted_sessions(service: &Service<'_>) -> Outcome {
 
 fn sender_first(service: &Service<'_>) -> Outcome {
     service.configure(UDP, &[1])?;
-    service.lab.wait_for("the check to fail", PATIENCE, || {
-        scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
-    })?;
+    service
+        .lab
+        .wait_for("the check to fail", WAIT_TIMEOUT, || {
+            scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
+        })?;
     let sender = service.sender(Ipv4Addr::UNSPECIFIED, 0)?;
     assert!((0..3).all(|_| exchange(&sender).is_err()));
     service.start_backend(1)?;
@@ -353,11 +359,11 @@ fn moved_sessions(service: &Service<'_>) -> Outcome {
     service.tell("drain", 1)?;
     service
         .lab
-        .wait_for("new sessions to reach web2", PATIENCE, || {
+        .wait_for("new sessions to reach web2", WAIT_TIMEOUT, || {
             let reaches = |sender: UdpSocket| exchange(&sender).is_ok_and(|backend| backend == 2);
             (0..4).all(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0).is_ok_and(reaches))
         })?;
-    session.set_read_timeout(Some(PATIENCE))?;
+    session.set_read_timeout(Some(WAIT_TIMEOUT))?;
     assert_eq!(exchange(&session)?, 1);
     service.tell("maint", 1)?;
     service.await_answer(&session, 2)?;
@@ -375,21 +381,23 @@ fn late_answer(service: &Service<'_>) -> Outcome {
     service.start_backend(2)?;
     service.configure(&options, &[1])?;
     let mut asked = None;
-    service.lab.wait_for("a question for web1", PATIENCE, || {
-        let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else {
-            return false;
-        };
-        asked = client
-            .send(b"?")
-            .and_then(|_| server.recv_from(&mut [0]))
-            .ok()
-            .map(|(_, from)| (client, from));
-        asked.is_some()
-    })?;
+    service
+        .lab
+        .wait_for("a question for web1", WAIT_TIMEOUT, || {
+            let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else {
+                return false;
+            };
+            asked = client
+                .send(b"?")
+                .and_then(|_| server.recv_from(&mut [0]))
+                .ok()
+                .map(|(_, from)| (client, from));
+            asked.is_some()
+        })?;
     let (client, session) = asked.ok_or("no question")?;
     // The session has had an answer before, and the client keeps its socket.
     server.send_to(&[1], session)?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(WAIT_TIMEOUT))?;
     client.recv(&mut [0])?;
     client.send(b"?").and_then(|_| server.recv(&mut [0]))?;
     service.configure(&options, &[2])?;
@@ -409,14 +417,16 @@ fn replaced_backend(service: &Service<'_>) -> Outcome {
     service.configure(&options, &[2])?;
     let ask = || -> Result<u8, Box<dyn Error>> {
         let client = service.sender(Ipv4Addr::UNSPECIFIED, 0)?;
-        client.set_read_timeout(Some(PATIENCE))?;
+        client.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(exchange(&client)?)
     };
     let mut backend = Ok(1);
-    service.lab.wait_for("an answer of web2", PATIENCE, || {
-        backend = ask();
-        !matches!(backend, Ok(1))
-    })?;
+    service
+        .lab
+        .wait_for("an answer of web2", WAIT_TIMEOUT, || {
+            backend = ask();
+            !matches!(backend, Ok(1))
+        })?;
     backend.map(drop)
 }
 

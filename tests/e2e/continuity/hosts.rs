@@ -23,7 +23,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program as _;
-use crate::support::scene::{self, PATIENCE, VIP};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -269,7 +269,7 @@ impl Cluster {
         } else {
             lab.node("ha1")?.start()?;
             lab.node("ha2")?.start()?;
-            lab.wait_for("both nodes", PATIENCE, || {
+            lab.wait_for("both nodes", WAIT_TIMEOUT, || {
                 lab.nodes().iter().all(scene::is_ready)
             })?;
             cluster.await_holder("ha1")?;
@@ -285,7 +285,7 @@ impl Cluster {
         let holds = || self.lab.nodes().iter().all(is_right);
         Ok(self
             .lab
-            .wait_for(&format!("{name} to hold the VIP"), PATIENCE, holds)?)
+            .wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, holds)?)
     }
 
     /// The clients' machines, each with all programs.

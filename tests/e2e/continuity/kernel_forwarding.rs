@@ -19,7 +19,7 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
@@ -80,9 +80,11 @@ fn await_copies(lab: &Lab, node: &str, count: usize) -> Outcome {
             .flatten()
             .unwrap_or_default()
     };
-    Ok(lab.wait_for("the connections to be copied", PATIENCE, || {
-        copies() >= count as f64
-    })?)
+    Ok(
+        lab.wait_for("the connections to be copied", WAIT_TIMEOUT, || {
+            copies() >= count as f64
+        })?,
+    )
 }
 
 fn assert_all_survive(sessions: Sessions) {
@@ -262,11 +264,11 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
     let copies = || count_entries(ha2, &format!("dst={VIP} sport=9000"));
     scene
         .lab
-        .wait_for("the IPv4 connections to be copied", PATIENCE, || {
+        .wait_for("the IPv4 connections to be copied", WAIT_TIMEOUT, || {
             copies() == CONNECTIONS / 2
         })?;
     ha2.terminate()?;
-    ha2.wait_exit(PATIENCE)?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
     assert_eq!(copies(), 0);
     let rules =
         "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
@@ -274,7 +276,7 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
     ha2.start()?;
     scene
         .lab
-        .wait_for("the log to name the chain", PATIENCE, || {
+        .wait_for("the log to name the chain", WAIT_TIMEOUT, || {
             ha2.log_text().contains("docker forward")
         })?;
     assert_all_survive(sessions);
@@ -291,7 +293,7 @@ fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox)
     for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
         sessions.await_progress()?;
         holder.command().args(["move", "vi_1", next]).succeed()?;
-        lab.wait_for("the move", PATIENCE, || {
+        lab.wait_for("the move", WAIT_TIMEOUT, || {
             scene.arp_monitor.holder().as_deref() == Some(next)
         })?;
         sessions.await_progress()?;
@@ -309,7 +311,7 @@ fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox)
     ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     sessions.await_progress()?;
     ha1.power_off()?;
-    lab.wait_for("the takeover", PATIENCE, || {
+    lab.wait_for("the takeover", WAIT_TIMEOUT, || {
         scene.arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     sessions.await_progress()?;
@@ -338,7 +340,7 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
     let ha1 = scene.node("ha1")?;
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     let drained = Instant::now();
-    lab.wait_for("web2 to get all connections", PATIENCE, || {
+    lab.wait_for("web2 to get all connections", WAIT_TIMEOUT, || {
         let tally = scene.client.tally(drained);
         tally
             .answers
@@ -368,7 +370,7 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     // The other node may have served the first requests.
     scene.client.finish();
     scene.client = scene.lab.client(scene::requests_to(TARGET))?;
-    scene.lab.wait_for("some answers", PATIENCE, || {
+    scene.lab.wait_for("some answers", WAIT_TIMEOUT, || {
         scene.client.total().answered() > 100
     })?;
     scene.client.finish();
@@ -386,7 +388,7 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("the connections to be counted", PATIENCE, || {
+        .wait_for("the connections to be counted", WAIT_TIMEOUT, || {
             counted().is_ok_and(|counted| counted >= (one + two) as f64)
         })?;
     Ok(())
@@ -413,19 +415,19 @@ fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
     };
     scene
         .lab
-        .wait_for("rules with web1", PATIENCE, || has_web1() == Some(true))?;
+        .wait_for("rules with web1", WAIT_TIMEOUT, || has_web1() == Some(true))?;
     scene.lab.web("web1")?.stop()?;
     scene
         .lab
-        .wait_for("web1 to be down", PATIENCE, || !is_up(ha1, "web1"))?;
+        .wait_for("web1 to be down", WAIT_TIMEOUT, || !is_up(ha1, "web1"))?;
     // The forwarder changes the rules a moment later.
-    scene
-        .lab
-        .wait_for("rules without web1", PATIENCE, || has_web1() == Some(false))?;
+    scene.lab.wait_for("rules without web1", WAIT_TIMEOUT, || {
+        has_web1() == Some(false)
+    })?;
     let down = Instant::now();
     scene
         .lab
-        .wait_for("the other one to answer", PATIENCE, || {
+        .wait_for("the other one to answer", WAIT_TIMEOUT, || {
             scene
                 .client
                 .tally(down)
@@ -443,9 +445,9 @@ fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
     scene.lab.web("web1")?.start()?;
     scene
         .lab
-        .wait_for("web1 to be up", PATIENCE, || is_up(ha1, "web1"))?;
+        .wait_for("web1 to be up", WAIT_TIMEOUT, || is_up(ha1, "web1"))?;
     let up = Instant::now();
-    scene.lab.wait_for("web1 to answer", PATIENCE, || {
+    scene.lab.wait_for("web1 to answer", WAIT_TIMEOUT, || {
         scene.client.tally(up).answers.contains_key("web1")
     })?;
     // Drained backends keep their connections.
@@ -453,7 +455,7 @@ fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
     let drained = Instant::now();
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || {
+        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(drained)
         })?;
     assert_all_survive(sessions);
@@ -488,9 +490,11 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
             .exit_with(WELL_OR_DEGRADED)
     };
     let what = "`net.ipv4.conf.eth1.forwarding` is 0";
-    scene.lab.wait_for("the status to say why", PATIENCE, || {
-        status().is_ok_and(|status| status.contains(what))
-    })?;
+    scene
+        .lab
+        .wait_for("the status to say why", WAIT_TIMEOUT, || {
+            status().is_ok_and(|status| status.contains(what))
+        })?;
     let text = doctor(1)?;
     assert!(text.contains(what), "{text}");
     Ok(())
@@ -547,9 +551,9 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
                 .any(|table| tables().contains(table))
                 == has_rules
         };
-        lab.wait_for("the rules to change", PATIENCE, have_changed)?;
+        lab.wait_for("the rules to change", WAIT_TIMEOUT, have_changed)?;
         let changed = Instant::now() + Duration::from_millis(200);
-        lab.wait_for("all connections to continue", PATIENCE, || {
+        lab.wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(changed)
         })?;
     }
@@ -583,8 +587,8 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
                 .namespace()
                 .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
             socket.bind(&SocketAddr::from((address, port)).into())?;
-            socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), WAIT_TIMEOUT)?;
+            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
             assert_eq!(
                 TcpStream::from(socket).read(&mut [0])?,
                 0,
@@ -614,7 +618,7 @@ fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>
 }
 
 fn echo(mut stream: &TcpStream) -> io::Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(b"b")?;
     stream.read_exact(&mut [0])
 }
@@ -624,7 +628,7 @@ fn flush_unnoticed(lab: &Lab, node: &Node) -> Result<Pid, Box<dyn std::error::Er
     let forwarder = node.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     let state = || fs::read_to_string(format!("/proc/{forwarder}/stat")).unwrap_or_default();
-    lab.wait_for("the forwarder to stop", PATIENCE, || {
+    lab.wait_for("the forwarder to stop", WAIT_TIMEOUT, || {
         state().contains(") T ")
     })?;
     node.machine()
@@ -643,7 +647,7 @@ fn connect_from(
         .namespace()
         .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     socket.bind(&source.into())?;
-    socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
+    socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), WAIT_TIMEOUT)?;
     let stream = TcpStream::from(socket);
     echo(&stream)?;
     Ok(stream)
@@ -705,7 +709,7 @@ fn await_unknown_packet(lab: &Lab, node: &Node, port: u16) -> Outcome {
     let element = format!(" . {VIP} . {port} timeout 2m");
     let is_recorded =
         || nft(node.machine(), &["list", "ruleset"]).is_ok_and(|rules| rules.contains(&element));
-    Ok(lab.wait_for("a packet without an entry", PATIENCE, is_recorded)?)
+    Ok(lab.wait_for("a packet without an entry", WAIT_TIMEOUT, is_recorded)?)
 }
 
 /// Both clients have the same port. The second one sends first, and must not get the source port of
@@ -782,13 +786,13 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
                 .namespace()
                 .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
             socket.bind(&SocketAddr::from((address, port)).into())?;
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
             connect(&socket, &SocketAddr::from((VIP, 81)).into())?;
             Ok(TcpStream::from(socket))
         };
         ports.map(from_port).collect()
     };
-    let waits: Connect = |socket, vip| socket.connect_timeout(vip, PATIENCE);
+    let waits: Connect = |socket, vip| socket.connect_timeout(vip, WAIT_TIMEOUT);
     let gives_up: Connect = |socket, vip| {
         socket.set_nonblocking(true)?;
         let _in_progress = socket.connect(vip);
@@ -823,15 +827,15 @@ fn connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_bra
     let stream = connect_from(lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
     await_copies(lab, "ha2", 1)?;
     ha1.machine().cut_off(true)?;
-    lab.wait_for("the second holder", PATIENCE, || {
+    lab.wait_for("the second holder", WAIT_TIMEOUT, || {
         scene::has_vip(ha2.machine())
     })?;
     (0..100).try_for_each(|_| echo(&stream))?;
-    lab.wait_for("the end of the replication", PATIENCE, || {
+    lab.wait_for("the end of the replication", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_cluster_members", &["state=\"dead\""]).is_ok_and(|dead| dead > 0.5)
     })?;
     ha1.machine().cut_off(false)?;
-    lab.wait_for("the second holder to yield", PATIENCE, || {
+    lab.wait_for("the second holder to yield", WAIT_TIMEOUT, || {
         !scene::has_vip(ha2.machine())
     })?;
     Ok((0..100).try_for_each(|_| echo(&stream))?)
@@ -851,7 +855,7 @@ fn a_connection_that_no_node_has_gets_a_reset(sandbox: Sandbox) -> Outcome {
     let since = Instant::now();
     scene
         .lab
-        .wait_for("new clients to be served", PATIENCE, || {
+        .wait_for("new clients to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     assert_eq!(
@@ -874,7 +878,7 @@ fn a_client_on_a_backup_node_keeps_its_connections(sandbox: Sandbox) -> Outcome 
     let copied = Instant::now() + Duration::from_millis(200);
     scene
         .lab
-        .wait_for("all connections to continue", PATIENCE, || {
+        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(copied)
         })?;
     assert_all_survive(sessions);

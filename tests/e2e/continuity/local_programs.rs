@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, has_vip, holder};
+use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
@@ -101,9 +101,11 @@ impl Cluster {
                 .iter()
                 .all(|node| holder(node).as_deref() == Some(name))
         };
-        Ok(self
-            .lab
-            .wait_for(&format!("{name} to hold the VIP"), PATIENCE, is_reported)?)
+        Ok(self.lab.wait_for(
+            &format!("{name} to hold the VIP"),
+            WAIT_TIMEOUT,
+            is_reported,
+        )?)
     }
 
     /// Also waits until no other node drains.
@@ -117,7 +119,7 @@ impl Cluster {
         };
         Ok(self
             .lab
-            .wait_for("the end of the draining", PATIENCE, is_alone)?)
+            .wait_for("the end of the draining", WAIT_TIMEOUT, is_alone)?)
     }
 
     /// Waits until all nodes give new connections to exactly these nodes.
@@ -130,7 +132,7 @@ impl Cluster {
         let all_agree = || self.lab.nodes().iter().all(agrees);
         Ok(self
             .lab
-            .wait_for(&format!("shares for {names:?}"), PATIENCE, all_agree)?)
+            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, all_agree)?)
     }
 
     /// Waits until the status of a node shows this number of draining connections.
@@ -142,7 +144,7 @@ impl Cluster {
         };
         Ok(self.lab.wait_for(
             &format!("{name} to count {count} connections"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             is_shown,
         )?)
     }
@@ -177,8 +179,8 @@ impl Connection {
         let target = (to, listener.local_addr()?.port()).into();
         let client = from
             .namespace()
-            .within(|| TcpStream::connect_timeout(&target, PATIENCE))?;
-        client.set_read_timeout(Some(PATIENCE))?;
+            .within(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))?;
+        client.set_read_timeout(Some(WAIT_TIMEOUT))?;
         // The server's end inherits the listener's timeout.
         Ok(Self {
             client,
@@ -201,7 +203,7 @@ fn listen(ip: impl Into<IpAddr>, port: u16) -> io::Result<TcpListener> {
     let address = SocketAddr::new(ip.into(), port);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_freebind_v4(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.bind(&address.into())?;
     socket.listen(16)?;
     Ok(socket.into())
@@ -330,7 +332,7 @@ fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
     };
     Ok(cluster
         .lab
-        .wait_for("no node to have the VIP", PATIENCE, is_gone)?)
+        .wait_for("no node to have the VIP", WAIT_TIMEOUT, is_gone)?)
 }
 
 fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox) -> Outcome {
@@ -346,7 +348,7 @@ fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox
         };
         cluster
             .lab
-            .wait_for("the lower priority", PATIENCE, has_dropped)?;
+            .wait_for("the lower priority", WAIT_TIMEOUT, has_dropped)?;
     }
     assert_continue(&open);
     set_check(cluster.lab.node("ha2")?, 0)?;
@@ -364,13 +366,13 @@ fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
     ha1.terminate()?;
     assert_reset_on_both_ends(&open);
     // A node that waits for its connections takes 30 s.
-    ha1.wait_exit(PATIENCE / 4)?;
+    ha1.wait_exit(WAIT_TIMEOUT / 4)?;
     ha1.start()?;
     cluster.await_only("ha1")?;
 
     let open = cluster.connect("client", 1)?;
     ha1.stop_daemon()?;
-    cluster.lab.wait_for("the takeover", PATIENCE, || {
+    cluster.lab.wait_for("the takeover", WAIT_TIMEOUT, || {
         holder(ha2).as_deref() == Some("ha2")
     })?;
     ha1.cont()?;
@@ -458,7 +460,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
     let await_takeover = || {
         cluster
             .lab
-            .wait_for("the takeover", PATIENCE, || has_vip(ha2.machine()))
+            .wait_for("the takeover", WAIT_TIMEOUT, || has_vip(ha2.machine()))
     };
     let open = cluster.connect("client", 1)?;
     for loses_carrier in [false, true] {

@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, holder};
+use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, holder};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -218,7 +218,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
             arp_monitor.answerers(since).contains(name)
                 && arp_monitor.holder().as_deref() == Some(name)
         };
-        Ok(lab.wait_for(&format!("{name} to answer"), PATIENCE, answers)?)
+        Ok(lab.wait_for(&format!("{name} to answer"), WAIT_TIMEOUT, answers)?)
     };
     let pause = || -> Outcome {
         ha1.machine().cut_off(true)?;
@@ -227,7 +227,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         await_holder("ha1")
     };
     lab.nodes().iter().try_for_each(Node::start)?;
-    lab.wait_for("both nodes", PATIENCE, || {
+    lab.wait_for("both nodes", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(scene::is_ready)
     })?;
     await_holder("ha1")?;
@@ -291,7 +291,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
     for name in ["ha2", "ha1"] {
         let node = lab.node(name)?;
         node.start()?;
-        lab.wait_for(&format!("{name} to hold the VIP"), PATIENCE, || {
+        lab.wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, || {
             holder(node).as_deref() == Some(name)
         })?;
         if subscriber.is_none() {
@@ -300,7 +300,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         // Its keepalive of a minute would come too late.
         lab.wait_for(
             &format!("the subscriber to get a message through {name}"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 mqtt("mosquitto_pub").args(["-m", name]).succeed().is_ok()
                     && fs::read_to_string(&received).is_ok_and(|messages| messages.contains(name))

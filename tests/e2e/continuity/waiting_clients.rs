@@ -10,7 +10,7 @@ use crate::support::active_cluster::{Cluster, ECHO_PORT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::racks::on_hub;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_get_a_reset_behind_a_stateful_firewall),
@@ -68,7 +68,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
     let mut clients = Vec::new();
     let mut servers = Vec::new();
     for _ in 0..10 {
-        let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
+        let connect = |target| TcpStream::connect_timeout(target, WAIT_TIMEOUT);
         let open = || targets.iter().cycle().take(100).map(connect).collect();
         clients.extend(cluster.on_client::<Vec<_>>(open)?);
         for listener in &listeners {
@@ -101,7 +101,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
     cluster.node(dead).power_off()?;
     cluster
         .lab
-        .wait_for("the resets", PATIENCE, || count_ended() >= on_dead_node)?;
+        .wait_for("the resets", WAIT_TIMEOUT, || count_ended() >= on_dead_node)?;
     println!("{on_dead_node} resets after {:.1?}", died_at.elapsed());
     // The holder repeats its segments for two more seconds.
     assert!(!holds_within(Duration::from_secs(3), || count_ended() > on_dead_node));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Client, ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, holder};
+use crate::support::scene::{self, POST, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s).heavy(),
@@ -42,7 +42,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
         node.start()?;
     }
     let client = lab.client(scene::requests_to((VIP, 80)))?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         lab.nodes()
             .iter()
             .all(|node| holder(node).as_deref() == Some("ha1"))
@@ -53,7 +53,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
 
 fn await_client(lab: &Lab, client: &Client) -> Result<(), LabError> {
     let since = Instant::now();
-    lab.wait_for("the client to be served", PATIENCE, || {
+    lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.answered_since(since)
     })
 }
@@ -65,7 +65,7 @@ fn a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s(
     let ha1 = lab.node("ha1")?;
     let blocked_at = Instant::now();
     ha1.machine().block_port(INTERFACE, true)?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
         holder(ha1).as_deref() == Some("ha2")
     })?;
     await_client(&lab, &client)?;
@@ -78,7 +78,7 @@ fn a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s(
         "{log}"
     );
     for node in lab.nodes() {
-        lab.wait_for("both nodes to report the problem", PATIENCE, || {
+        lab.wait_for("both nodes to report the problem", WAIT_TIMEOUT, || {
             node.status().is_ok_and(|status| {
                 status["problems"]
                     .to_string()
@@ -88,7 +88,7 @@ fn a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s(
     }
 
     ha1.machine().block_port(INTERFACE, false)?;
-    lab.wait_for("ha1 to hold the VIP again", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP again", WAIT_TIMEOUT, || {
         holder(ha1).as_deref() == Some("ha1")
     })?;
     await_client(&lab, &client)?;
@@ -109,7 +109,7 @@ fn the_vip_stays_where_it_is_when_no_node_reaches_another_machine_there(
     let before = transitions()?;
     lab.machine("client")?.unplug()?;
     let unplugged_at = Instant::now();
-    lab.wait_for("twice the time of a failover", PATIENCE, || {
+    lab.wait_for("twice the time of a failover", WAIT_TIMEOUT, || {
         unplugged_at.elapsed() > LIMIT * 2
     })?;
     lab.machine("client")?.plug()?;

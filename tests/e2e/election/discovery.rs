@@ -9,7 +9,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_none;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -94,7 +94,7 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
             .succeed()?;
         node.start()?;
     }
-    lab.wait_for("both nodes to run", PATIENCE, || {
+    lab.wait_for("both nodes to run", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(scene::is_ready)
     })?;
     for (other, node) in [2, 1].into_iter().zip(lab.nodes()) {
@@ -104,17 +104,21 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
         )?;
     }
     for node in lab.nodes() {
-        lab.wait_for("the nodes to meet on the second network", PATIENCE, || {
-            let members = node.status().unwrap_or_default()["members"]
-                .as_array()
-                .cloned()
-                .unwrap_or_default();
-            let alive = members.iter().filter(|member| member["state"] == "alive");
-            alive
-                .filter(|member| member["address"].to_string().contains("10.9.0."))
-                .count()
-                == 2
-        })?;
+        lab.wait_for(
+            "the nodes to meet on the second network",
+            WAIT_TIMEOUT,
+            || {
+                let members = node.status().unwrap_or_default()["members"]
+                    .as_array()
+                    .cloned()
+                    .unwrap_or_default();
+                let alive = members.iter().filter(|member| member["state"] == "alive");
+                alive
+                    .filter(|member| member["address"].to_string().contains("10.9.0."))
+                    .count()
+                    == 2
+            },
+        )?;
     }
     Ok(())
 }

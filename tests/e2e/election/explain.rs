@@ -6,7 +6,7 @@ use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, Scene};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_knows_the_reasons_of_all_nodes),
@@ -22,7 +22,7 @@ fn explain(node: &Node) -> Result<String, Box<dyn Error>> {
 fn await_reason(lab: &Lab, node: &Node, words: &[&str]) -> Outcome {
     let has_words = |line: &str| words.iter().all(|word| line.contains(word));
     let what = format!("{words:?} on {}", node.name());
-    lab.wait_for(&what, PATIENCE, || {
+    lab.wait_for(&what, WAIT_TIMEOUT, || {
         explain(node).is_ok_and(|text| text.lines().any(has_words))
     })?;
     Ok(())
@@ -78,9 +78,9 @@ fn the_second_node_of_the_explanation_takes_over(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("the holder to come first", PATIENCE, || {
+        .wait_for("the holder to come first", WAIT_TIMEOUT, || {
             explain(ha2).is_ok_and(has_order)
         })?;
     scene.node("ha3")?.power_off()?;
-    Ok(scene.await_holder("ha1", PATIENCE)?)
+    Ok(scene.await_holder("ha1", WAIT_TIMEOUT)?)
 }

@@ -7,7 +7,8 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
-    self, BELOW_HANG_TIMEOUT, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, PATIENCE, Scene, has_vip, sum,
+    self, BELOW_HANG_TIMEOUT, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
+    sum,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -48,7 +49,7 @@ fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcom
         lab.node("ha1")?.terminate()
     })?;
     let ha1 = scene.node("ha1")?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     assert!(!has_vip(ha1.machine()));
     let resigned = sum(
         scene.node("ha2")?,
@@ -79,7 +80,7 @@ fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.lab.machine("ha1")?;
     scene
         .lab
-        .wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
+        .wait_for("the cut-off node to let go", WAIT_TIMEOUT, || !has_vip(ha1))?;
     comes_home(scene, |lab| lab.machine("ha1")?.plug())
 }
 
@@ -96,7 +97,7 @@ fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outco
         let ha1 = scene.lab.machine("ha1")?;
         scene
             .lab
-            .wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
+            .wait_for("the cut-off node to let go", WAIT_TIMEOUT, || !has_vip(ha1))?;
         let taken = || {
             sum(
                 scene.node("ha2")?,
@@ -163,7 +164,7 @@ fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Out
 }
 
 fn the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::impatient(sandbox))?;
+    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     assert!(has_vip(scene.lab.machine("ha1")?), "its lease runs on");
     comes_home(scene, |lab| lab.node("ha1")?.start())
@@ -178,12 +179,12 @@ fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
     assert_eq!(ha1.get("/livez")?, "ok\n", "the daemon lives on");
     scene
         .lab
-        .wait_for("ha1 to say that it can't hold it", PATIENCE, || {
+        .wait_for("ha1 to say that it can't hold it", WAIT_TIMEOUT, || {
             ha1.status()
                 .is_ok_and(|status| status["vips"][0]["state"] == "initialize")
         })?;
     ha1.terminate()?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     scene.assert_one_answerer();
     Ok(())
 }

@@ -6,7 +6,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, has_address};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     two_vips_on_two_interfaces_move_together_for_every_reason
@@ -31,11 +31,11 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
     }
     let scene = Scene::watch(lab)?;
     let both_on = |name| {
-        scene.await_holder(name, PATIENCE)?;
+        scene.await_holder(name, WAIT_TIMEOUT)?;
         let machine = scene.lab.machine(name)?;
         scene
             .lab
-            .wait_for("the second VIP to follow", PATIENCE, || {
+            .wait_for("the second VIP to follow", WAIT_TIMEOUT, || {
                 has_address(machine, INNER.into())
             })
     };

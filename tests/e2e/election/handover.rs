@@ -7,7 +7,7 @@ use chinthe_lab::{Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::reload::tell;
-use crate::support::scene::{self, PATIENCE, Scene};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot),
@@ -125,7 +125,7 @@ fn a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip(sandbox: Sandbo
     scene.moves_to("ha1", |lab| tell(lab, &["drain", "--node", "ha2"]))?;
     scene.moves_to("ha2", |lab| tell(lab, &["ready", "--node", "ha2"]))?;
     // After the override has expired, the better node holds the VIP again.
-    scene.await_holder("ha1", PATIENCE)?;
+    scene.await_holder("ha1", WAIT_TIMEOUT)?;
     assert!(
         pinned.elapsed() > Duration::from_secs(10),
         "it ended too soon"
@@ -146,7 +146,7 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     scene.node("ha1")?.start()?;
     scene
         .lab
-        .wait_for("ha2 to say that it waits", PATIENCE, || {
+        .wait_for("ha2 to say that it waits", WAIT_TIMEOUT, || {
             ha2.status()
                 .is_ok_and(|status| status["vips"][0]["damped"]["ha1"].as_u64() > Some(0))
                 && ha2
@@ -156,7 +156,7 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     let candidate = |status: &serde_json::Value| status["vips"][0]["candidates"][0].clone();
     scene
         .lab
-        .wait_for("ha1 to be the better candidate", PATIENCE, || {
+        .wait_for("ha1 to be the better candidate", WAIT_TIMEOUT, || {
             ha2.status().is_ok_and(|status| {
                 let first = candidate(&status);
                 first["node"] == "ha1"
@@ -168,7 +168,7 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     // A clean restart doesn't count as a repeated failure.
     let ha1 = scene.node("ha1")?;
     ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.assert_one_answerer();
     Ok(())

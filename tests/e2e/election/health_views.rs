@@ -7,7 +7,7 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP, backend, holder, sum};
+use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, backend, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_reaches_fewer_backends_than_others_hands_over),
@@ -38,7 +38,7 @@ fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError>
         arp_monitor,
         lab,
     };
-    scene.await_holder(first, PATIENCE)?;
+    scene.await_holder(first, WAIT_TIMEOUT)?;
     for node in scene.lab.nodes() {
         for web in ["web1", "web2"] {
             await_views(&scene.lab, node, web, |view| view == "up", nodes)?;
@@ -68,7 +68,7 @@ fn await_views(
     number: usize,
 ) -> Result<(), LabError> {
     let what = format!("{} to show {number} such views of {web}", node.name());
-    lab.wait_for(&what, PATIENCE, || {
+    lab.wait_for(&what, WAIT_TIMEOUT, || {
         views(node, web).values().filter(|view| kind(view)).count() == number
     })
 }
@@ -85,15 +85,17 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     let ha3 = scene.node("ha3")?;
     assert_eq!(priority(ha3)?, 112);
     scene.lab.cut("ha3", "web2")?;
-    scene.lab.wait_for("ha3 to find web2 down", PATIENCE, || {
-        backend(ha3, "web2").is_ok_and(|backend| backend["health"] == "down")
-    })?;
+    scene
+        .lab
+        .wait_for("ha3 to find web2 down", WAIT_TIMEOUT, || {
+            backend(ha3, "web2").is_ok_and(|backend| backend["health"] == "down")
+        })?;
     let found = Instant::now();
     for node in scene.lab.nodes() {
         let name = node.name();
         scene.lab.wait_for(
             &format!("{name} to show that ha3 sees web2 down"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 views(node, "web2")
                     .get("ha3")
@@ -104,7 +106,7 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
         let labels = ["service=\"myweb\"", "backend=\"web2\"", "verdict=\"down\""];
         scene
             .lab
-            .wait_for(&format!("{series} on {name}"), PATIENCE, || {
+            .wait_for(&format!("{series} on {name}"), WAIT_TIMEOUT, || {
                 sum(node, "chinthe_backend_views", &labels)
                     .is_ok_and(|count| (count - 1.0).abs() < 0.1)
             })?;
@@ -122,20 +124,20 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     }
     eprintln!("all nodes showed ha3's view after {:?}", found.elapsed());
 
-    scene.lab.wait_for("the VIP to move", PATIENCE, || {
+    scene.lab.wait_for("the VIP to move", WAIT_TIMEOUT, || {
         scene
             .arp_monitor
             .holder()
             .is_some_and(|holder| holder != "ha3")
     })?;
     eprintln!("the VIP had moved after {:?}", found.elapsed());
-    scene.lab.wait_for("ha3 to be a backup", PATIENCE, || {
+    scene.lab.wait_for("ha3 to be a backup", WAIT_TIMEOUT, || {
         ha3.status()
             .is_ok_and(|status| status["vips"][0]["state"] == "backup")
     })?;
     // It doesn't take the VIP back while it reaches fewer backends, despite its higher priority.
     let settled = Instant::now();
-    scene.lab.wait_for("ten intervals", PATIENCE, || {
+    scene.lab.wait_for("ten intervals", WAIT_TIMEOUT, || {
         assert_ne!(holder(ha3).as_deref(), Some("ha3"));
         settled.elapsed() > 10 * INTERVAL
     })?;
@@ -147,7 +149,7 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     );
 
     scene.lab.heal("ha3", "web2")?;
-    scene.await_holder("ha3", PATIENCE)?;
+    scene.await_holder("ha3", WAIT_TIMEOUT)?;
     assert_eq!(priority(ha3)?, 112);
     for node in scene.lab.nodes() {
         await_views(&scene.lab, node, "web2", |view| view == "up", 3)?;
@@ -181,7 +183,7 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
         let mut settled = None;
         scene.lab.wait_for(
             &format!("all nodes to see web2 {view}, and some intervals more"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let now = priorities().unwrap_or_default();
                 assert_eq!(now, before);
@@ -209,7 +211,7 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
 fn of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2, "ha1")?;
     scene.lab.cut("ha1", "web2")?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for node in scene.lab.nodes() {
         assert_eq!(
             backend(node, "web2")?["agreed"],
@@ -220,7 +222,7 @@ fn of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip(sandbox: Sandbo
     }
     // Both nodes reach one backend, so the priority decides again.
     scene.lab.cut("ha2", "web1")?;
-    scene.await_holder("ha1", PATIENCE)?;
+    scene.await_holder("ha1", WAIT_TIMEOUT)?;
     scene.lab.heal("ha1", "web2")?;
     scene.lab.heal("ha2", "web1")?;
     for node in scene.lab.nodes() {
@@ -240,15 +242,17 @@ fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
     }
     let rest = &scene.lab.nodes()[..1];
     for node in rest {
-        scene
-            .lab
-            .wait_for(&format!("{} to miss two", node.name()), PATIENCE, || {
+        scene.lab.wait_for(
+            &format!("{} to miss two", node.name()),
+            WAIT_TIMEOUT,
+            || {
                 members(node)
                     .values()
                     .filter(|state| *state == "dead")
                     .count()
                     == 2
-            })?;
+            },
+        )?;
     }
     for node in rest {
         scene.lab.cut(node.name(), "web2")?;
@@ -256,7 +260,7 @@ fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
     for node in rest {
         scene.lab.wait_for(
             &format!("{} to agree that web2 is down", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || backend(node, "web2").is_ok_and(|backend| backend["agreed"] == "down"),
         )?;
         assert!(scene::is_ready(node));

@@ -13,7 +13,7 @@ use rustix::param::clock_ticks_per_second;
 
 use crate::support::cluster::members;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{CHINTHE, PATIENCE, VIP, holder};
+use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(thirty_nodes_converge_with_little_cpu_time).heavy()];
 
@@ -43,7 +43,7 @@ fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
     for node in lab.nodes() {
         lab.wait_for(
             &format!("{} to see all members alive", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let members = members(node);
                 members.len() == NODES && members.values().all(|state| state == "alive")
@@ -51,7 +51,7 @@ fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
         )?;
         lab.wait_for(
             &format!("{} to see ha1 hold the VIP", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || holder(node).as_deref() == Some("ha1"),
         )?;
     }

@@ -8,7 +8,7 @@ use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP, holder, sum};
+use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_joins_through_another_member_while_the_seed_is_dead),
@@ -53,9 +53,9 @@ fn await_all(lab: &Lab, nodes: &[Node]) -> Result<(), LabError> {
             node.name(),
             members(node)
         );
-        lab.wait_for(&what, PATIENCE, || members(node) == wanted)?;
+        lab.wait_for(&what, WAIT_TIMEOUT, || members(node) == wanted)?;
     }
-    lab.wait_for("one holder", PATIENCE, || {
+    lab.wait_for("one holder", WAIT_TIMEOUT, || {
         let holders: BTreeSet<_> = nodes.iter().map(holder).collect();
         holders.len() == 1 && !holders.contains(&None)
     })
@@ -64,7 +64,7 @@ fn await_all(lab: &Lab, nodes: &[Node]) -> Result<(), LabError> {
 /// Waits until `member` has this state in the status of `node`.
 fn await_state(lab: &Lab, node: &Node, member: &str, state: &str) -> Result<(), LabError> {
     let what = format!("{} to see {member} {state}", node.name());
-    lab.wait_for(&what, PATIENCE, || {
+    lab.wait_for(&what, WAIT_TIMEOUT, || {
         members(node).get(member).is_some_and(|now| now == state)
     })
 }
@@ -108,13 +108,13 @@ fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) 
             node.name()
         );
     }
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     scene.node("ha4")?.start()?;
     let began = Instant::now();
     for node in &scene.lab.nodes()[1..] {
         scene.lab.wait_for(
             &format!("{} to see three alive", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let (_, others) = but_the_seed(node);
                 others.len() == 3 && others.values().all(|state| state == "alive")
@@ -165,7 +165,7 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
         let mut still = Instant::now();
         scene.lab.wait_for(
             &format!("gossip to die on {}", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let now = gossip_heard(node).unwrap_or(f64::NAN);
                 if now.to_bits() != before.to_bits() {
@@ -192,7 +192,7 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
     for (node, before) in first_three.iter().zip(before) {
         scene.lab.wait_for(
             &format!("gossip to come back on {}", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || gossip_heard(node).is_ok_and(|now| now > before + 5.0),
         )?;
     }
@@ -234,7 +234,7 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
         for node in others {
             scene
                 .lab
-                .wait_for("a holder beyond the cut", PATIENCE, || {
+                .wait_for("a holder beyond the cut", WAIT_TIMEOUT, || {
                     holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
                 })?;
         }
@@ -245,16 +245,18 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
             for beyond in others {
                 scene
                     .lab
-                    .wait_for("gossip to go on beyond the cut", PATIENCE, || {
+                    .wait_for("gossip to go on beyond the cut", WAIT_TIMEOUT, || {
                         view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
                     })?;
             }
         }
         // Long enough for gossip to mark the other side as dead.
         let heard = gossip_heard(&ones[0])?;
-        scene.lab.wait_for("many rounds of gossip", PATIENCE, || {
-            gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
-        })?;
+        scene
+            .lab
+            .wait_for("many rounds of gossip", WAIT_TIMEOUT, || {
+                gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
+            })?;
         cut_off(false)?;
         await_all(&scene.lab, scene.lab.nodes())?;
         scene.await_home()?;
@@ -266,7 +268,7 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
                 } else {
                     "up"
                 };
-                scene.lab.wait_for(&what, PATIENCE, || {
+                scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
                     view(node, "web1", seen_by.name()).is_some_and(|view| view == "up")
                         && view(node, "web2", seen_by.name()).is_some_and(|view| view == web2)
                 })?;
@@ -283,9 +285,9 @@ fn a_stopped_node_has_left_and_is_not_dead(sandbox: Sandbox) -> Outcome {
         let node = scene.node(name)?;
         node.terminate()?;
         await_state(&scene.lab, scene.node("ha2")?, name, "left")?;
-        assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
+        assert_eq!(node.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     }
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for name in ["ha3", "ha1"] {
         scene.node(name)?.start()?;
     }
@@ -307,14 +309,14 @@ fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcom
     })?;
     let began = Instant::now();
     assert_eq!(
-        younger.wait_exit(PATIENCE)?.code(),
+        younger.wait_exit(WAIT_TIMEOUT)?.code(),
         Some(2),
         "the host won't have it"
     );
     eprintln!("the younger gave up after {:?}", began.elapsed());
     scene
         .lab
-        .wait_for("the reason to be in the log", PATIENCE, || {
+        .wait_for("the reason to be in the log", WAIT_TIMEOUT, || {
             let said = younger.log_text();
             said.contains("error: another node at 192.168.56.23 has the same name")
                 && said.contains("hint: ")

@@ -8,7 +8,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, VIP, backend, has_vip, holder, is_ready};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT, backend, has_vip, holder, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_first_node_holds_the_vip_at_priority_103),
@@ -81,11 +81,11 @@ fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     for name in ["web1", "web2"] {
-        lab.wait_for("the backends to be up", PATIENCE, || {
+        lab.wait_for("the backends to be up", WAIT_TIMEOUT, || {
             backend(ha1, name).is_ok_and(|b| b["health"] == "up")
         })?;
     }
@@ -97,7 +97,7 @@ fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
         answers,
         BTreeMap::from([("web1".into(), 50), ("web2".into(), 50)])
     );
-    lab.wait_for("the counters to say so", PATIENCE, || {
+    lab.wait_for("the counters to say so", WAIT_TIMEOUT, || {
         ["web1", "web2"].into_iter().all(|name| {
             let series = format!(
                 "chinthe_backend_connections_total{{service=\"myweb\",backend=\"{name}\"}}"
@@ -138,14 +138,14 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
     };
     for node in scene.lab.nodes() {
         let name = node.name();
-        scene
-            .lab
-            .wait_for(&format!("{name} to see both nodes ready"), PATIENCE, || {
-                node.status().is_ok_and(|status| seen_ready(&status))
-            })?;
+        scene.lab.wait_for(
+            &format!("{name} to see both nodes ready"),
+            WAIT_TIMEOUT,
+            || node.status().is_ok_and(|status| seen_ready(&status)),
+        )?;
         scene.lab.wait_for(
             &format!("{name} to see both members alive"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 node.status().is_ok_and(|status| {
                     let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -193,7 +193,7 @@ fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
     for node in [ha1, ha2] {
         scene
             .lab
-            .wait_for("the node to be ready", PATIENCE, || is_ready(node))?;
+            .wait_for("the node to be ready", WAIT_TIMEOUT, || is_ready(node))?;
         for path in ["/livez", "/readyz"] {
             assert_eq!(node.get(path)?, "ok\n");
         }
@@ -222,7 +222,7 @@ fn every_metric_is_there_from_the_start(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
     let mut text = String::new();
-    lab.wait_for("an answer", PATIENCE, || {
+    lab.wait_for("an answer", WAIT_TIMEOUT, || {
         text = ha1.metrics().unwrap_or_default();
         !text.is_empty()
     })?;
@@ -279,7 +279,7 @@ fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha2 = scene.node("ha2")?;
     let mut said = String::new();
-    scene.lab.wait_for("status 0", PATIENCE, || {
+    scene.lab.wait_for("status 0", WAIT_TIMEOUT, || {
         let Ok(output) = ha2.command().arg("status").output() else {
             return false;
         };
@@ -302,17 +302,19 @@ fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
     let json: serde_json::Value = serde_json::from_str(&json)?;
     assert_eq!(json["vips"][0]["holder"], "ha1");
     scene.node("ha1")?.power_off()?;
-    scene
-        .lab
-        .wait_for("status 3 of a cluster that misses a node", PATIENCE, || {
-            ha2.command().arg("status").exit_with(&[3]).is_ok()
-        })?;
+    scene.lab.wait_for(
+        "status 3 of a cluster that misses a node",
+        WAIT_TIMEOUT,
+        || ha2.command().arg("status").exit_with(&[3]).is_ok(),
+    )?;
     Ok(())
 }
 
 fn daemon_and_guard_are_called_chinthe(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).config(ConfigSource::Default).start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("both names", PATIENCE, || ha1.is_named().unwrap_or(false))?;
+    lab.wait_for("both names", WAIT_TIMEOUT, || {
+        ha1.is_named().unwrap_or(false)
+    })?;
     Ok(())
 }

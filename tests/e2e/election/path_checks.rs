@@ -12,7 +12,7 @@ use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
@@ -47,7 +47,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
         .config(ConfigSource::Text([POST, SERVICES].concat()))
         .start()?;
     let ha2 = lab.node("ha2")?;
-    lab.wait_for("three path checks", PATIENCE, || {
+    lab.wait_for("three path checks", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
     })?;
     await_none(&lab, &["ha1", "ha2"])?;
@@ -61,7 +61,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     let ha2 = scene.node("ha2")?;
     scene
         .lab
-        .wait_for("`explain` to show the check", PATIENCE, || {
+        .wait_for("`explain` to show the check", WAIT_TIMEOUT, || {
             ha2.command()
                 .args(["explain", "vi_1"])
                 .succeed()
@@ -72,7 +72,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
         "input",
         "tcp dport 80 tcp flags syn",
     )?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for node in ["ha1", "ha2"] {
         await_problem(
             &scene.lab,
@@ -137,7 +137,7 @@ fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: S
     };
     scene
         .lab
-        .wait_for("a status that is well", PATIENCE, is_well)?;
+        .wait_for("a status that is well", WAIT_TIMEOUT, is_well)?;
     assert_eq!(holds()?, before);
     Ok(())
 }
@@ -302,9 +302,11 @@ fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Out
     let mut client = lab.client(ClientPlan {
         target: (VIP, 81).into(),
         interval,
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
     })?;
-    lab.wait_for("ten answers", PATIENCE, || client.total().answered() >= 10)?;
+    lab.wait_for("ten answers", WAIT_TIMEOUT, || {
+        client.total().answered() >= 10
+    })?;
     client.finish();
     let backends: Vec<_> = client
         .exchanges(began)
@@ -325,11 +327,11 @@ fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Out
         }
     }
     let counted = || sum(&lab.nodes()[0], "chinthe_service_connections_total", &[]).ok();
-    Ok(
-        lab.wait_for("the client's connections to be counted", PATIENCE, || {
-            counted() == Some(client.total().answered() as f64)
-        })?,
-    )
+    Ok(lab.wait_for(
+        "the client's connections to be counted",
+        WAIT_TIMEOUT,
+        || counted() == Some(client.total().answered() as f64),
+    )?)
 }
 
 fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
@@ -345,7 +347,7 @@ fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
     assert_eq!(hung.len(), 4);
     hung.iter()
         .try_for_each(|process| kill_process(*process, Signal::STOP))?;
-    lab.wait_for("new processes", PATIENCE, || {
+    lab.wait_for("new processes", WAIT_TIMEOUT, || {
         processes().all(|ids| matches!(ids[..], [id] if !hung.contains(&id)))
     })?;
     await_none(&lab, &["ha1", "ha2"])

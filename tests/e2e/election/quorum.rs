@@ -9,7 +9,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload;
 use crate::support::scene::{
-    self, BELOW_HANG_TIMEOUT, LEASE, LONG_HANG_TIMEOUT, PATIENCE, Scene, has_vip, holder,
+    self, BELOW_HANG_TIMEOUT, LEASE, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip, holder,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -83,14 +83,14 @@ fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sa
     let ha1 = scene.node("ha1")?;
     scene.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
     scene::assert_released(&scene.lab, ha1.machine())?;
-    scene.lab.wait_for("ha1 to say why", PATIENCE, || {
+    scene.lab.wait_for("ha1 to say why", WAIT_TIMEOUT, || {
         ha1.log_text()
             .contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
     })?;
     // Beacons still arrive, so ha1 knows the holder, but it gets no grants.
     scene
         .lab
-        .wait_for("ha1 to say that it doesn't hold it", PATIENCE, || {
+        .wait_for("ha1 to say that it doesn't hold it", WAIT_TIMEOUT, || {
             holder(ha1).is_none_or(|name| name != "ha1")
                 && ha1
                     .metric("chinthe_vip_grants{vip=\"vi_1\"}")
@@ -105,14 +105,14 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
     let scene = start(sandbox, "")?;
     let ha1 = scene.node("ha1")?;
     scene.node("ha2")?.power_off()?;
-    scene.await_holder("ha1", PATIENCE)?;
+    scene.await_holder("ha1", WAIT_TIMEOUT)?;
     scene.node("ha3")?.power_off()?;
     scene
         .lab
-        .wait_for("the last node to let go", PATIENCE, || {
+        .wait_for("the last node to let go", WAIT_TIMEOUT, || {
             !has_vip(ha1.machine())
         })?;
-    scene.lab.wait_for("status to say so", PATIENCE, || {
+    scene.lab.wait_for("status to say so", WAIT_TIMEOUT, || {
         let output = ha1.command().arg("status").exit_with(&[3]);
         output.is_ok_and(|text| {
             text.contains(
@@ -130,7 +130,7 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
     );
     assert!(!has_vip(ha1.machine()), "it stays so");
     scene.node("ha3")?.power_on()?;
-    scene.await_holder("ha1", PATIENCE)?;
+    scene.await_holder("ha1", WAIT_TIMEOUT)?;
     assert_eq!(ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}")?, Some(2.0));
     scene.assert_one_answerer();
     Ok(())
@@ -155,13 +155,13 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     ha2.power_off()?;
     scene
         .lab
-        .wait_for("the witness to be alone", PATIENCE, || {
+        .wait_for("the witness to be alone", WAIT_TIMEOUT, || {
             ha3.status()
                 .is_ok_and(|status| status["majority"]["present"] == 1)
         })?;
     assert!(!has_vip(ha3.machine()));
     ha1.power_on()?;
-    scene.await_holder("ha1", PATIENCE)?;
+    scene.await_holder("ha1", WAIT_TIMEOUT)?;
     scene.assert_one_answerer();
     Ok(())
 }

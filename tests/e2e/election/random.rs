@@ -38,7 +38,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::random_numbers::Random;
 use crate::support::reload::{INSTALLED, install};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP};
+use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] =
@@ -415,7 +415,7 @@ impl<'a> Cluster<'a> {
             return Err(format!(
                 "crash: {} has ended: {}",
                 node.name(),
-                node.wait_exit(PATIENCE)?
+                node.wait_exit(WAIT_TIMEOUT)?
             )
             .into());
         }
@@ -473,7 +473,7 @@ impl<'a> Cluster<'a> {
     fn stop_all(&self) -> Outcome {
         self.lab.nodes().iter().try_for_each(Node::terminate)?;
         for node in self.lab.nodes() {
-            let status = node.wait_exit(PATIENCE)?;
+            let status = node.wait_exit(WAIT_TIMEOUT)?;
             if !status.success() {
                 return Err(format!("crash: {} has ended: {status}", node.name()).into());
             }
@@ -541,7 +541,7 @@ impl<'a> Cluster<'a> {
         };
         Ok(self
             .lab
-            .wait_for("the new connections to work", PATIENCE, have_progressed)?)
+            .wait_for("the new connections to work", WAIT_TIMEOUT, have_progressed)?)
     }
 
     fn close_proxied(&mut self, step: &Step) -> Outcome {
@@ -581,7 +581,7 @@ impl<'a> Cluster<'a> {
                     .values()
                     .all(|client| client.exchanges(since).len() >= 6)
             };
-            self.lab.wait_for("the clients", PATIENCE, have_tried)?;
+            self.lab.wait_for("the clients", WAIT_TIMEOUT, have_tried)?;
             for (vip, monitor) in VIPS.iter().zip(&self.arp_monitors) {
                 let answerers = monitor.answerers(since);
                 if answerers.len() != 1 {
@@ -628,7 +628,7 @@ impl<'a> Cluster<'a> {
     /// Waits until the commands have ended, each with one of these exit statuses.
     fn await_commands(&mut self, statuses: &[i32]) -> Outcome {
         for (text, mut child) in self.commands.drain(..) {
-            self.lab.wait_for(&text, 2 * PATIENCE, || {
+            self.lab.wait_for(&text, 2 * WAIT_TIMEOUT, || {
                 !matches!(child.try_wait(), Ok(None))
             })?;
             let output = child.wait_with_output()?;
@@ -704,7 +704,7 @@ impl<'a> Cluster<'a> {
     fn start_stopped_nodes(&mut self) -> Outcome {
         for name in mem::take(&mut self.stopped) {
             let node = self.lab.node(&name)?;
-            node.wait_exit(PATIENCE)?;
+            node.wait_exit(WAIT_TIMEOUT)?;
             eventually("left", || check_processes(node, [0; 4]))?;
             node.start()?;
         }
@@ -740,7 +740,7 @@ fn start_local_program(lab: &Lab, node: &Node) -> Outcome {
             &lab.logs().join(format!("{}-socat.log", node.name())),
         )?;
     }
-    Ok(lab.wait_for("the local program", PATIENCE, listens)?)
+    Ok(lab.wait_for("the local program", WAIT_TIMEOUT, listens)?)
 }
 
 /// Sends a signal to the node's processes with these roles.
@@ -851,7 +851,7 @@ fn check_absent(node: &Node, program: &str, arguments: &str, prefix: &str) -> Ou
 
 /// Repeats a check until it passes. The error is that of the last attempt.
 fn eventually(name: &str, mut check: impl FnMut() -> Outcome) -> Outcome {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         match check() {
             Ok(()) => return Ok(()),

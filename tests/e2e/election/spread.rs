@@ -8,7 +8,7 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
 
 use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE};
+use crate::support::scene::{self, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move
@@ -59,7 +59,7 @@ fn await_shares(lab: &Lab, wanted: &[(&str, usize)]) -> Result<BTreeMap<String, 
         .filter(|node| node.daemon().is_ok())
         .collect();
     let mut seen = BTreeMap::new();
-    lab.wait_for(&format!("shares of {wanted:?}"), PATIENCE, || {
+    lab.wait_for(&format!("shares of {wanted:?}"), WAIT_TIMEOUT, || {
         let all: Vec<_> = nodes.iter().map(|node| holders(node)).collect();
         seen = all[0].clone();
         all.iter().all(|one| *one == seen)
@@ -97,7 +97,7 @@ fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbo
     };
     lab.wait_for(
         "both addresses of vi_1 to be answered for by its holder",
-        PATIENCE,
+        WAIT_TIMEOUT,
         together,
     )?;
 
@@ -118,7 +118,7 @@ fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbo
     assert!(back.iter().all(|vip| again[vip] == "ha3"));
     lab.wait_for(
         "both addresses of vi_1 to be answered for by its holder",
-        PATIENCE,
+        WAIT_TIMEOUT,
         together,
     )?;
     assert_eq!(first.double_answers() + second.double_answers(), 0);

@@ -8,7 +8,7 @@ use chinthe_lab::{ConfigSource, LabError, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
@@ -33,7 +33,7 @@ fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabErr
     for (node, priority) in scene.lab.nodes().iter().zip(priorities) {
         scene.lab.wait_for(
             &format!("priority {priority} on {}", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let vip = &node.status().unwrap_or_default()["vips"][0];
                 if vip["state"] == "initialize" {
@@ -44,7 +44,7 @@ fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabErr
             },
         )?;
     }
-    scene.await_holder(holder, PATIENCE)
+    scene.await_holder(holder, WAIT_TIMEOUT)
 }
 
 fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
@@ -75,7 +75,7 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
             || problems(ha2).is_ok_and(|all| all.iter().all(|(kind, _)| kind != "check_fails"));
         scene
             .lab
-            .wait_for("the earlier problem to end", PATIENCE, is_over)?;
+            .wait_for("the earlier problem to end", WAIT_TIMEOUT, is_over)?;
         ha1.machine().set_carrier("eth2", false)?;
         expect(&scene, "ha2", [without_link, 100])?;
         await_problem(
@@ -113,14 +113,14 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
     scene
         .lab
-        .wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
+        .wait_for("ha1 to explain the priority of ha2", WAIT_TIMEOUT, || {
             let output = ha1.command().args(["explain", "vi_1"]).succeed();
             output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
         })?;
     let asked = scene.arp_monitor.requests();
     scene
         .lab
-        .wait_for("several reads of the file", PATIENCE, || {
+        .wait_for("several reads of the file", WAIT_TIMEOUT, || {
             scene.arp_monitor.requests() >= asked + 25
         })?;
     assert_eq!(

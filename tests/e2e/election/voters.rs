@@ -14,7 +14,7 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{self, with};
 use crate::support::scene::{
-    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, PATIENCE, POST, Scene, has_vip,
+    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, POST, Scene, WAIT_TIMEOUT, has_vip,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -89,7 +89,7 @@ fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
     let start = |node: &Node| {
         node.start_with(|command| _ = command.args(["run", "--config"]).arg(node.config()))
     };
-    let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(PATIENCE));
+    let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(WAIT_TIMEOUT));
     match *words {
         ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
         ["scp", "chinthe.toml", target] => {
@@ -153,7 +153,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     scene.await_home()?;
     let ha1 = scene.node("ha1")?;
     scene.node("ha3")?.power_off()?;
-    lab.wait_for("ha3 to be dead", PATIENCE, || {
+    lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
         members(ha1).get("ha3").is_some_and(|state| state == "dead")
     })?;
     follow(lab, "Replace a voter")?;
@@ -229,11 +229,11 @@ fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
     let lab = &scene.lab;
     let ha3 = scene.node("ha3")?;
     ha3.terminate()?;
-    ha3.wait_exit(PATIENCE)?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
     let started_at = Instant::now();
     ha3.start()?;
     await_problem(lab, "ha1", "voter_starting", &["`ha3`"])?;
-    lab.wait_for("ha3 to lack nothing but its vote", PATIENCE, || {
+    lab.wait_for("ha3 to lack nothing but its vote", WAIT_TIMEOUT, || {
         let refusal = ha3.get("/readyz").err();
         refusal.is_some_and(|error| error.to_string().contains("not ready: voting"))
     })?;

@@ -12,7 +12,7 @@ use chinthe_lab::{LabError, Machine, Node, Sandbox, holds_within};
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, backend, sum, transitions};
+use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, backend, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
@@ -105,7 +105,7 @@ fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) 
             .flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
         {
             let what = format!("web1 to be {state} on {}", node.name());
-            scene.lab.wait_for(&what, PATIENCE, || {
+            scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
                 backend(node, "web1").is_ok_and(|web1| web1["admin"] == **state)
             })?;
         }
@@ -136,9 +136,11 @@ fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outc
             let node = scene.node(node)?;
             let stepped =
                 || ahead(node, peer).is_ok_and(|seconds| (seconds - f64::from(set)).abs() < ABOUT);
-            scene
-                .lab
-                .wait_for("the clock to be seen to have stepped", PATIENCE, stepped)?;
+            scene.lab.wait_for(
+                "the clock to be seen to have stepped",
+                WAIT_TIMEOUT,
+                stepped,
+            )?;
         }
         holds_within(A_WHILE, || false);
         // All nodes still know each other and the holder.

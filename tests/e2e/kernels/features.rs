@@ -13,7 +13,7 @@ use crate::support::firewall::{await_table, nft};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP};
+use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
@@ -45,7 +45,7 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
         .config(ConfigSource::Kernel)
         .start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the start", PATIENCE, || {
+    lab.wait_for("the start", WAIT_TIMEOUT, || {
         ha1.log_text().contains("node.started")
     })?;
     let mut doctor = ha1.command();
@@ -92,7 +92,7 @@ fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
     scene.client.finish();
     let client = scene.lab.machine("client")?.namespace();
     let mut stream = client.within(|| TcpStream::connect((VIP, SESSIONS_PORT)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     // These bytes ask the server for an echo.
     stream.write_all(&[0; 5])?;
     Ok((scene, stream))

@@ -10,7 +10,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::on_hub;
 use crate::support::reload::tell;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_vip, transitions};
+use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back).long(),
@@ -41,7 +41,7 @@ fn prepare(
     config: ConfigSource,
     (feature, trial): (&str, &str),
 ) -> Result<Option<Lab>, LabError> {
-    let lab = scene::impatient(sandbox)
+    let lab = scene::with_short_hang_timeout(sandbox)
         .config(config)
         .without_daemons()
         .start()?;
@@ -71,7 +71,7 @@ fn assert_all_survive(scene: &Scene, sessions: Sessions) -> Outcome {
 fn await_replicas(scene: &Scene) -> Outcome {
     let ha2 = scene.node("ha2")?;
     let replicas = || ha2.metric("chinthe_forwarding_copies").ok().flatten();
-    Ok(scene.lab.wait_for("the replicas", PATIENCE, || {
+    Ok(scene.lab.wait_for("the replicas", WAIT_TIMEOUT, || {
         replicas() >= Some(CONNECTIONS as f64)
     })?)
 }
@@ -126,9 +126,9 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     let before = transitions(ha1)?;
     assert!(has_active_slave("first"));
     ha1.machine().set_carrier("first", false)?;
-    scene
-        .lab
-        .wait_for("the second slave", PATIENCE, || has_active_slave("second"))?;
+    scene.lab.wait_for("the second slave", WAIT_TIMEOUT, || {
+        has_active_slave("second")
+    })?;
     scene.await_progress(&sessions)?;
     assert!(transitions(ha1)? <= before, "the VIP has moved");
 
@@ -181,7 +181,7 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(
     let plan = ClientPlan::of((lab.machine("ha2")?.address(), NODE_PORT));
     let mut ipvs_client = lab.client(ClientPlan {
         interval: Duration::from_millis(200),
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         ..plan
     })?;
     let (scene, sessions) = start(lab)?;
@@ -189,9 +189,11 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let since = Instant::now();
     assert_all_survive(&scene, sessions)?;
-    scene.lab.wait_for("an answer through IPVS", PATIENCE, || {
-        ipvs_client.answered_since(since)
-    })?;
+    scene
+        .lab
+        .wait_for("an answer through IPVS", WAIT_TIMEOUT, || {
+            ipvs_client.answered_since(since)
+        })?;
     ipvs_client.finish();
     assert_eq!(ipvs_client.total().failed(), 0, "{:?}", ipvs_client.total());
     scene.assert_one_answerer();
@@ -235,5 +237,7 @@ fn a_vip_in_a_vrf_is_refused_by_the_start_and_by_doctor(sandbox: Sandbox) -> Out
         &format!("{vrf}; ip link set eth2 master blue"),
     )?;
     ha2.start()?;
-    Ok(lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?)
+    Ok(lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?)
 }

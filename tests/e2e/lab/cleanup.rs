@@ -28,7 +28,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(outside a_mistake_in_a_script_is_reported_with_its_line),
 ];
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The environment variable that marks all processes of a lab.
 const MARK: &str = "CHINTHE_TEST_MARK";
@@ -108,7 +108,7 @@ impl Running {
 
     fn assert_success(mut self) -> Outcome {
         let mut status = None;
-        holds_within(PATIENCE, || {
+        holds_within(WAIT_TIMEOUT, || {
             status = self.outer.try_wait().ok().flatten();
             status.is_some()
         });
@@ -119,17 +119,17 @@ impl Running {
     }
 
     fn assert_gone(mut self) {
-        let reaped = holds_within(PATIENCE, || {
+        let reaped = holds_within(WAIT_TIMEOUT, || {
             self.outer.try_wait().is_ok_and(|status| status.is_some())
         });
         assert!(reaped, "the outer process goes on");
         assert!(
-            holds_within(PATIENCE, || self.processes().is_empty()),
+            holds_within(WAIT_TIMEOUT, || self.processes().is_empty()),
             "{:?} are left",
             self.processes()
         );
         assert!(
-            holds_within(PATIENCE, || listen(self.port).is_ok()),
+            holds_within(WAIT_TIMEOUT, || listen(self.port).is_ok()),
             "its port is still taken"
         );
     }

@@ -20,7 +20,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_log_goes_on_through_restarts),
 ];
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn std::error::Error>> {
     let lab = Lab::builder(sandbox).program(env::current_exe()?).start()?;
@@ -31,7 +31,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn std::error::Error>> {
 }
 
 fn await_answer(lab: &Lab, node: &Node) -> Result<(), LabError> {
-    lab.wait_for(&format!("{} to answer", node.name()), PATIENCE, || {
+    lab.wait_for(&format!("{} to answer", node.name()), WAIT_TIMEOUT, || {
         node.status().is_ok()
     })
 }
@@ -68,7 +68,7 @@ fn a_terminated_daemon_ends_by_sigterm(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     ha1.terminate()?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.signal(), Some(15));
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.signal(), Some(15));
     assert!(ha1.status().is_err() && ha1.daemon().is_err());
     assert!(lab.node("ha2")?.status().is_ok(), "the other node goes on");
     Ok(())
@@ -78,7 +78,7 @@ fn the_guard_notices_a_killed_daemon(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     ha1.kill9_daemon()?;
-    lab.wait_for("the guard to see it", PATIENCE, || mourned(ha1))?;
+    lab.wait_for("the guard to see it", WAIT_TIMEOUT, || mourned(ha1))?;
     ha1.start()?;
     await_answer(&lab, ha1)?;
     Ok(())
@@ -89,7 +89,7 @@ fn daemon_and_guard_can_be_killed_at_the_same_time(sandbox: Sandbox) -> Outcome 
     let ha1 = lab.node("ha1")?;
     let guard = ha1.guard()?;
     ha1.kill9_both()?;
-    lab.wait_for("the guard to be gone", PATIENCE, || {
+    lab.wait_for("the guard to be gone", WAIT_TIMEOUT, || {
         rustix::process::test_kill_process(guard).is_err()
     })?;
     assert!(!mourned(ha1));
@@ -111,7 +111,7 @@ fn no_process_survives_a_power_off(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     let guard = ha1.guard()?;
     ha1.power_off()?;
-    lab.wait_for("the guard to be gone", PATIENCE, || {
+    lab.wait_for("the guard to be gone", WAIT_TIMEOUT, || {
         rustix::process::test_kill_process(guard).is_err()
     })?;
     assert!(ha1.daemon().is_err());
@@ -129,7 +129,7 @@ fn a_log_goes_on_through_restarts(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     ha1.kill9_daemon()?;
     ha1.start()?;
-    lab.wait_for("both lives in the log", PATIENCE, || {
+    lab.wait_for("both lives in the log", WAIT_TIMEOUT, || {
         ha1.log_text().matches("ha1 is ready").count() == 2
     })?;
     Ok(())

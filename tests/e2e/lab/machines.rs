@@ -26,7 +26,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_big_lab_comes_up),
 ];
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn machines_alone(sandbox: Sandbox) -> Result<Lab, LabError> {
     Lab::builder(sandbox).without_daemons().start()
@@ -42,7 +42,7 @@ fn connect(from: &Machine, to: &Machine) -> io::Result<()> {
 /// Waits until a connection succeeds. A lost ARP request is only repeated after a second.
 fn reach(lab: &Lab, from: &Machine, to: &Machine) -> Result<(), LabError> {
     let what = format!("{} to reach {}", from.name(), to.name());
-    lab.wait_for(&what, PATIENCE, || connect(from, to).is_ok())
+    lab.wait_for(&what, WAIT_TIMEOUT, || connect(from, to).is_ok())
 }
 
 fn refusal(from: &Machine, to: &Machine) -> Option<io::ErrorKind> {
@@ -55,7 +55,7 @@ fn two_machines_reach_each_other(sandbox: Sandbox) -> Outcome {
     reach(&lab, lab.machine("client")?, lab.machine("web2")?)?;
     // The kernel has already accepted the connection; the web server counts it later.
     let web1 = lab.web("web1")?;
-    lab.wait_for("web1 to count it", PATIENCE, || web1.accepted() >= 1)?;
+    lab.wait_for("web1 to count it", WAIT_TIMEOUT, || web1.accepted() >= 1)?;
     Ok(())
 }
 
@@ -63,11 +63,11 @@ fn an_unplugged_machine_has_no_carrier(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
     let ha1 = lab.machine("ha1")?;
     let web1 = lab.machine("web1")?;
-    lab.wait_for("a carrier", PATIENCE, || {
+    lab.wait_for("a carrier", WAIT_TIMEOUT, || {
         ha1.carrier().is_ok_and(|carrier| carrier)
     })?;
     ha1.unplug()?;
-    lab.wait_for("no carrier", PATIENCE, || {
+    lab.wait_for("no carrier", WAIT_TIMEOUT, || {
         ha1.carrier().is_ok_and(|carrier| !carrier)
     })?;
     assert!(connect(ha1, web1).is_err());
@@ -125,15 +125,15 @@ fn the_arp_monitor_sees_who_answers(sandbox: Sandbox) -> Outcome {
     let start = Instant::now();
     assert_eq!(arp_monitor.holder(), None);
     lab.machine("ha1")?.add_address(vip, 32)?;
-    lab.wait_for("ha1 to answer", PATIENCE, || {
+    lab.wait_for("ha1 to answer", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     lab.machine("ha1")?.remove_address(vip)?;
-    lab.wait_for("no answer for the VIP", PATIENCE, || {
+    lab.wait_for("no answer for the VIP", WAIT_TIMEOUT, || {
         arp_monitor.holder().is_none()
     })?;
     lab.machine("ha2")?.add_address(vip, 32)?;
-    lab.wait_for("ha2 to answer", PATIENCE, || {
+    lab.wait_for("ha2 to answer", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     assert_eq!(
@@ -159,7 +159,7 @@ fn the_arp_monitor_sees_two_answerers(sandbox: Sandbox) -> Outcome {
     for name in ["ha1", "ha2"] {
         lab.machine(name)?.add_address(vip, 32)?;
     }
-    lab.wait_for("a double answer", PATIENCE, || {
+    lab.wait_for("a double answer", WAIT_TIMEOUT, || {
         arp_monitor.double_answers() > 0
     })?;
     let mut both = arp_monitor.doubles()[0].answerers.clone();
@@ -175,12 +175,12 @@ fn the_client_counts_failures_of_a_stopped_web_server(sandbox: Sandbox) -> Outco
         SocketAddrV4::new(lab.machine("web1")?.address(), 80),
     );
     let client = lab.client(ClientPlan::of(target))?;
-    lab.wait_for("answers", PATIENCE, || {
+    lab.wait_for("answers", WAIT_TIMEOUT, || {
         client.total().answers.get("web1").is_some_and(|&n| n >= 20)
     })?;
     web1.stop()?;
     let stopped = Instant::now();
-    lab.wait_for("refusals", PATIENCE, || {
+    lab.wait_for("refusals", WAIT_TIMEOUT, || {
         client
             .tally(stopped)
             .failures
@@ -194,15 +194,17 @@ fn the_client_counts_failures_of_a_stopped_web_server(sandbox: Sandbox) -> Outco
     );
     web1.start()?;
     let started = Instant::now();
-    lab.wait_for("answers again", PATIENCE, || client.answered_since(started))?;
+    lab.wait_for("answers again", WAIT_TIMEOUT, || {
+        client.answered_since(started)
+    })?;
     let gap = client.gap(stopped);
     assert!(
-        gap > Duration::from_millis(4 * 19) && gap < stopped.elapsed() + PATIENCE,
+        gap > Duration::from_millis(4 * 19) && gap < stopped.elapsed() + WAIT_TIMEOUT,
         "{gap:?}"
     );
     // The web server counts an answer after sending it, so the client may have it earlier.
     let answered = client.total().answered();
-    lab.wait_for("web1 to count them all", PATIENCE, || {
+    lab.wait_for("web1 to count them all", WAIT_TIMEOUT, || {
         web1.answered() >= answered
     })?;
     Ok(())
@@ -219,15 +221,17 @@ fn the_client_measures_the_gap_of_a_pulled_cable(sandbox: Sandbox) -> Outcome {
         ..ClientPlan::of(target)
     };
     let client = lab.client(plan)?;
-    lab.wait_for("answers", PATIENCE, || client.total().answered() >= 20)?;
+    lab.wait_for("answers", WAIT_TIMEOUT, || client.total().answered() >= 20)?;
     web1.unplug()?;
     let unplugged = Instant::now();
-    lab.wait_for("failures", PATIENCE, || {
+    lab.wait_for("failures", WAIT_TIMEOUT, || {
         client.tally(unplugged).failed() >= 5
     })?;
     web1.plug()?;
     let plugged = Instant::now();
-    lab.wait_for("answers again", PATIENCE, || client.answered_since(plugged))?;
+    lab.wait_for("answers again", WAIT_TIMEOUT, || {
+        client.answered_since(plugged)
+    })?;
     assert!(client.gap(unplugged) >= plugged - unplugged);
     Ok(())
 }
@@ -239,16 +243,16 @@ fn a_machine_boots_with_an_empty_run_directory(sandbox: Sandbox) -> Outcome {
     let arp_monitor = lab.arp_monitor(vip)?;
     ha1.machine().add_address(vip, 32)?;
     std::fs::write(ha1.machine().run_directory().join("stale"), "")?;
-    lab.wait_for("ha1 to answer", PATIENCE, || {
+    lab.wait_for("ha1 to answer", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     ha1.power_off()?;
-    lab.wait_for("silence", PATIENCE, || arp_monitor.holder().is_none())?;
+    lab.wait_for("silence", WAIT_TIMEOUT, || arp_monitor.holder().is_none())?;
     assert!(ha1.power_off().is_err(), "it is off already");
     ha1.power_on()?;
     reach(&lab, ha1.machine(), lab.machine("web1")?)?;
     let asked = arp_monitor.requests();
-    lab.wait_for("ten questions", PATIENCE, || {
+    lab.wait_for("ten questions", WAIT_TIMEOUT, || {
         arp_monitor.requests() > asked + 10
     })?;
     assert_eq!(arp_monitor.holder(), None);

@@ -15,7 +15,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_address, is_ready};
+use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way),
@@ -54,7 +54,7 @@ impl OldPair {
             .spawn()?;
         let address = (machine.address(), 80);
         let connect = || std::net::TcpStream::connect(address);
-        lab.wait_for("haproxy to listen", PATIENCE, || {
+        lab.wait_for("haproxy to listen", WAIT_TIMEOUT, || {
             machine.namespace().within(connect).is_ok()
         })?;
         let mut keepalived = machine.command("keepalived");
@@ -72,7 +72,7 @@ impl OldPair {
         let is_backup = || {
             fs::read_to_string(file("keepalived.log")).is_ok_and(|log| log.contains("BACKUP STATE"))
         };
-        lab.wait_for("keepalived to start", PATIENCE, is_backup)?;
+        lab.wait_for("keepalived to start", WAIT_TIMEOUT, is_backup)?;
         Ok(Self([keepalived, haproxy]))
     }
 
@@ -138,14 +138,14 @@ fn with_old_pair(
     }
     let old = [OldPair::start(&lab, "ha1")?, OldPair::start(&lab, "ha2")?];
     let arp_monitor = lab.arp_monitor(target.ip())?;
-    lab.wait_for("keepalived's election", PATIENCE, || {
+    lab.wait_for("keepalived's election", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     let client = lab.client(ClientPlan {
         interval: Duration::from_millis(100),
         ..ClientPlan::of(target)
     })?;
-    lab.wait_for("the client to be served", PATIENCE, || {
+    lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
     })?;
     steps(
@@ -163,12 +163,12 @@ fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
     node.start()?;
     Ok(scene
         .lab
-        .wait_for("chinthe to be ready", PATIENCE, || is_ready(node))?)
+        .wait_for("chinthe to be ready", WAIT_TIMEOUT, || is_ready(node))?)
 }
 
 fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
     scene.node(name)?.terminate()?;
-    Ok(scene.node(name)?.wait_exit(PATIENCE).map(drop)?)
+    Ok(scene.node(name)?.wait_exit(WAIT_TIMEOUT).map(drop)?)
 }
 
 /// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
@@ -188,7 +188,7 @@ fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
     let over_at = Instant::now() + Duration::from_millis(1100);
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(over_at)
         })?;
     let tally = scene.client.tally(began);
@@ -249,7 +249,7 @@ fn await_only_on(scene: &Scene, name: &str, target: SocketAddr) -> Outcome {
     };
     Ok(scene.lab.wait_for(
         &format!("only {name} to have the address"),
-        PATIENCE,
+        WAIT_TIMEOUT,
         is_right,
     )?)
 }
@@ -320,7 +320,7 @@ fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(
             assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
 
             first.stop()?;
-            scene.await_holder("ha2", PATIENCE)?;
+            scene.await_holder("ha2", WAIT_TIMEOUT)?;
             adopt(
                 scene,
                 "ha2",
@@ -341,7 +341,7 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
         start_chinthe(scene, "ha3")?;
         adopt(scene, "ha3", &[], 0, "after a short gap")?;
         send_last_advertisement_of_ha1(scene)?;
-        scene.await_holder("ha3", PATIENCE)?;
+        scene.await_holder("ha3", WAIT_TIMEOUT)?;
         // Without advertisements, keepalived takes over after 3.6 s.
         let since = Instant::now();
         assert!(!holds_within(Duration::from_secs(4), || scene

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, holds_within};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
-use crate::support::scene::{CHINTHE, PATIENCE};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -262,7 +262,7 @@ fn answers_have_the_same_effect_after_the_same_checks(sandbox: Sandbox) -> Outco
     haproxy.start(ha2)?;
     ha1.start()?;
     let mut verdicts: BTreeMap<&str, [Verdicts; 2]> = BTreeMap::new();
-    lab.wait_for("the scripts to end", PATIENCE, || {
+    lab.wait_for("the scripts to end", WAIT_TIMEOUT, || {
         let seen = [
             states(ha1).unwrap_or_default(),
             haproxy.states().unwrap_or_default(),
@@ -311,18 +311,22 @@ fn a_dead_backend_is_noticed_after_the_same_time(sandbox: Sandbox) -> Outcome {
     let wait = |is_up: bool| -> Result<[Duration; 2], LabError> {
         let began = Instant::now();
         let mut noticed = [None; 2];
-        lab.wait_for(&format!("the backend to be up: {is_up}"), PATIENCE, || {
-            let states = [
-                states(ha1).unwrap_or_default(),
-                haproxy.states().unwrap_or_default(),
-            ];
-            for (noticed, states) in noticed.iter_mut().zip(states) {
-                if noticed.is_none() && states.get("backend") == Some(&is_up) {
-                    *noticed = Some(began.elapsed());
+        lab.wait_for(
+            &format!("the backend to be up: {is_up}"),
+            WAIT_TIMEOUT,
+            || {
+                let states = [
+                    states(ha1).unwrap_or_default(),
+                    haproxy.states().unwrap_or_default(),
+                ];
+                for (noticed, states) in noticed.iter_mut().zip(states) {
+                    if noticed.is_none() && states.get("backend") == Some(&is_up) {
+                        *noticed = Some(began.elapsed());
+                    }
                 }
-            }
-            noticed.iter().all(Option::is_some)
-        })?;
+                noticed.iter().all(Option::is_some)
+            },
+        )?;
         Ok(noticed.map(Option::unwrap_or_default))
     };
     wait(true)?;
@@ -426,7 +430,7 @@ fn agents_have_the_same_effect(sandbox: Sandbox) -> Outcome {
                 && backend["reason"].as_str() == reason
                 && theirs.starts_with(state)
         };
-        let result = lab.wait_for(says, PATIENCE, &mut is_right);
+        let result = lab.wait_for(says, WAIT_TIMEOUT, &mut is_right);
         // Nothing must change until the agent says something else.
         let remains = !holds_within(INTERVAL * 3, || !is_right());
         assert!(result.is_ok() && remains, "{says:?}: {found}");
@@ -485,11 +489,13 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
                 .get("backend")
                 .is_some_and(|state| state.starts_with(theirs))
     };
-    lab.wait_for("the agent's first line", PATIENCE, || {
+    lab.wait_for("the agent's first line", WAIT_TIMEOUT, || {
         are_both("down", "DOWN")
     })?;
     *line.lock().unwrap_or_else(PoisonError::into_inner) = "up\n";
-    lab.wait_for("the agent's second line", PATIENCE, || are_both("up", "UP"))?;
+    lab.wait_for("the agent's second line", WAIT_TIMEOUT, || {
+        are_both("up", "UP")
+    })?;
     let proxies = [lab.machine("ha1")?.address(), ha2.address()];
     let mut clients = Vec::new();
     for proxy in proxies.repeat(4) {
@@ -510,13 +516,13 @@ fn an_agent_sets_and_removes_the_limit_of_connections(sandbox: Sandbox) -> Outco
     };
     for (says, count) in [("up\n", 2), ("maxconn:3\n", 3)] {
         *line.lock().unwrap_or_else(PoisonError::into_inner) = says;
-        let result = lab.wait_for(says, PATIENCE, || counts() == [count; 2]);
+        let result = lab.wait_for(says, WAIT_TIMEOUT, || counts() == [count; 2]);
         let remains = !holds_within(INTERVAL * 2, || counts() != [count; 2]);
         assert!(result.is_ok() && remains, "{says:?}: {:?}", counts());
     }
     // Without a limit, haproxy 2.6 leaves a waiting client in its queue.
     *line.lock().unwrap_or_else(PoisonError::into_inner) = "maxconn:0\n";
-    Ok(lab.wait_for("the last client", PATIENCE, || counts()[0] == 4)?)
+    Ok(lab.wait_for("the last client", WAIT_TIMEOUT, || counts()[0] == 4)?)
 }
 
 /// For the start of the measurement.

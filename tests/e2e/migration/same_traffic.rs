@@ -18,7 +18,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE, is_ready, sum};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, is_ready, sum};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[test_fn!(clients_and_backends_see_the_same_as_with_haproxy)];
@@ -233,7 +233,7 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
         &ha2.run_directory().join("log"),
     )?;
     ha1.start()?;
-    lab.wait_for("both to run", PATIENCE, || {
+    lab.wait_for("both to run", WAIT_TIMEOUT, || {
         is_ready(ha1) && ha2.namespace().within(|| ask_haproxy("help")).is_ok()
     })?;
     let machines = [(ha1.machine(), false), (ha2, true)];
@@ -279,7 +279,7 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     lab.wait_for(
         "both connections without a header to be counted",
-        PATIENCE,
+        WAIT_TIMEOUT,
         || {
             sum(
                 ha1,
@@ -319,7 +319,7 @@ impl Stage<'_> {
 
     fn listen(&self, backend: u8) -> io::Result<TcpListener> {
         let listener = TcpListener::bind(self.address(backend))?;
-        SockRef::from(&listener).set_read_timeout(Some(PATIENCE))?;
+        SockRef::from(&listener).set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(listener)
     }
 
@@ -373,7 +373,7 @@ fn answer_with(listener: TcpListener, name: &'static [u8]) {
 }
 
 fn wait_until(condition: impl Fn() -> io::Result<bool>) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition()? {
         if Instant::now() > deadline {
             return Err(ErrorKind::TimedOut.into());
@@ -386,7 +386,7 @@ fn wait_until(condition: impl Fn() -> io::Result<bool>) -> io::Result<()> {
 
 /// All further bytes, and how the stream ends.
 fn rest(mut stream: &TcpStream) -> Seen {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let mut bytes = Vec::new();
     let end = match stream.read_to_end(&mut bytes) {
         Err(error) if error.kind() == ErrorKind::ConnectionReset => "reset",

@@ -8,7 +8,7 @@ use chinthe_lab::{Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, is_ready};
+use crate::support::scene::{self, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] =
     &[test_fn!(health_endpoints_and_status_report_within_2_s_that_it_hangs).heavy()];
@@ -59,7 +59,7 @@ fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox)
     let ha1 = scene.node("ha1")?;
     scene
         .lab
-        .wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+        .wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let paths = ["/livez", "/readyz", "/active?vip=vi_1"];
     for path in paths {
         ha1.get(path)?;
@@ -88,7 +88,7 @@ fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox)
     drop(thread);
     scene
         .lab
-        .wait_for("the control loop to run again", PATIENCE, || {
+        .wait_for("the control loop to run again", WAIT_TIMEOUT, || {
             ha1.get("/livez").is_ok()
         })?;
     Ok(())

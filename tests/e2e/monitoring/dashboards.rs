@@ -21,7 +21,7 @@ use crate::support::harness::{Outcome, Test, is_installed, peers_are_required, t
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::support::reload::{change, with};
-use crate::support::scene::{CHINTHE, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, Stage};
 
 pub(super) const TESTS: &[Test] = &[
@@ -79,7 +79,7 @@ fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outco
     };
     scene
         .lab
-        .wait_for("all to name all", PATIENCE, || all_alike(nodes, 3))?;
+        .wait_for("all to name all", WAIT_TIMEOUT, || all_alike(nodes, 3))?;
     let labels: Vec<String> = targets(&nodes[0])?
         .iter()
         .map(|group| group["labels"].to_string())
@@ -92,25 +92,27 @@ fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outco
     nodes[2].terminate()?;
     scene
         .lab
-        .wait_for("who has left to be listed no more", PATIENCE, || {
+        .wait_for("who has left to be listed no more", WAIT_TIMEOUT, || {
             all_alike(&nodes[..2], 2)
         })?;
     nodes[2].start()?;
     scene
         .lab
-        .wait_for("ha3 to be listed again", PATIENCE, || all_alike(nodes, 3))?;
+        .wait_for("ha3 to be listed again", WAIT_TIMEOUT, || {
+            all_alike(nodes, 3)
+        })?;
     let is = |node: &Node, state: &str| {
         node.status()
             .is_ok_and(|status| status["members"][2]["state"] == state)
     };
     // Gossip may know the node before its first advertisement. Only a node that was received can be
     // reported as dead.
-    scene.lab.wait_for("ha3 to be alive", PATIENCE, || {
+    scene.lab.wait_for("ha3 to be alive", WAIT_TIMEOUT, || {
         nodes[..2].iter().all(|node| is(node, "alive"))
     })?;
 
     nodes[2].kill9_both()?;
-    scene.lab.wait_for("ha3 to be dead", PATIENCE, || {
+    scene.lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
         nodes[..2].iter().all(|node| is(node, "dead"))
     })?;
     assert!(all_alike(&nodes[..2], 3), "{:?}", targets(&nodes[0]));
@@ -122,7 +124,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let lab = three(sandbox)?;
-    lab.wait_for("ha2 to name all", PATIENCE, || {
+    lab.wait_for("ha2 to name all", WAIT_TIMEOUT, || {
         lab.nodes()
             .get(1)
             .is_some_and(|ha2| targets(ha2).is_ok_and(|all| all.len() == 3))
@@ -134,11 +136,11 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     let prometheus = Prometheus::start(&directory, &configuration)?;
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
-        scene
-            .lab
-            .wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
-                Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1)
-            })
+        scene.lab.wait_for(
+            &format!("Prometheus to see {what}"),
+            2 * WAIT_TIMEOUT,
+            || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1),
+        )
     };
     sees(
         "three nodes by one seed of two",
@@ -181,7 +183,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     let alerts = || series(&others, true, began).unwrap_or_default();
     let quiet = scene
         .lab
-        .wait_for("no other alert to be left", PATIENCE, || {
+        .wait_for("no other alert to be left", WAIT_TIMEOUT, || {
             alerts().is_empty()
         });
     quiet.inspect_err(|_| eprintln!("{:?}", alerts()))?;
@@ -220,7 +222,7 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     let (lab, [ha1, ha2, ha3]) = (&stage.lab, stage.lab.nodes()) else {
         return Err("three nodes".into());
     };
-    lab.wait_for("ha2 to name all", PATIENCE, || {
+    lab.wait_for("ha2 to name all", WAIT_TIMEOUT, || {
         targets(ha2).is_ok_and(|all| all.len() == 3)
     })?;
     let scrape = scrape_configuration(ha2)?;
@@ -238,7 +240,7 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     // Each state lasts for six scrapes, which is longer than the window of a rate.
     let lasts = |query: &str| {
         let scrapes = format!("count_over_time(({query})[30s:1s])");
-        lab.wait_for(query, 2 * PATIENCE, || {
+        lab.wait_for(query, 2 * WAIT_TIMEOUT, || {
             Prometheus::number(&scrapes) >= Some(6.0)
         })
     };
@@ -327,10 +329,14 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     let sees = |query: &str, wanted: f64| {
         let is_seen =
             || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1);
-        lab.wait_for(&format!("{query} to be {wanted}"), 2 * PATIENCE, is_seen)?;
+        lab.wait_for(
+            &format!("{query} to be {wanted}"),
+            2 * WAIT_TIMEOUT,
+            is_seen,
+        )?;
         let since: f64 = seconds_ago(Instant::now()).parse().unwrap_or_default();
         let scraped = || Prometheus::number("min(timestamp(up{job='chinthe'}))");
-        lab.wait_for("the next scrapes", PATIENCE, || {
+        lab.wait_for("the next scrapes", WAIT_TIMEOUT, || {
             scraped().is_some_and(|at| at > since)
         })
     };
@@ -342,7 +348,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     let operate = |node: &Node, words: &[&str]| node.command().args(words).succeed().map(drop);
     let await_tiles = |wanted: &[(&str, &str)]| {
         let mut last = Vec::new();
-        let result = lab.wait_for(&format!("the tiles {wanted:?}"), PATIENCE, || {
+        let result = lab.wait_for(&format!("the tiles {wanted:?}"), WAIT_TIMEOUT, || {
             last = tiles(None).unwrap_or_default();
             wanted.iter().all(|(title, colour)| {
                 last.iter()
@@ -422,12 +428,12 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     sees("sum(chinthe_ready)", 3.0)?;
     ha3.terminate()?;
     sees("up{node='ha3'}", 0.0)?;
-    ha3.wait_exit(PATIENCE)?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
     reload(&two)?;
     await_tiles(&well)?;
     // An alert that is pending now would fire later.
     let alerts = |selector: &str, instant| series(&format!("ALERTS{{{selector}}}"), instant, began);
-    let quiet = lab.wait_for("no alert to be pending", PATIENCE, || {
+    let quiet = lab.wait_for("no alert to be pending", WAIT_TIMEOUT, || {
         alerts("", true) == Ok(Vec::new())
     });
     quiet.inspect_err(|_| eprintln!("{:?}", alerts("", true)))?;

@@ -8,7 +8,7 @@ use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, PATIENCE, POST};
+use crate::support::scene::{self, POST, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
@@ -153,7 +153,7 @@ fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> 
     )?;
     await_none(&lab, &["ha1", "ha2"])?;
     Ok(
-        lab.wait_for("the end of the problem in the log", PATIENCE, || {
+        lab.wait_for("the end of the problem in the log", WAIT_TIMEOUT, || {
             ha2.log_text()
                 .contains("This problem has ended: the firewall of `ha2`")
         })?,
@@ -188,7 +188,7 @@ fn a_reload_names_a_closed_new_port_and_the_status_names_only_its_service(
     );
     assert!(!reload()?.contains("5432"), "the port is not new any more");
     let mut status = String::new();
-    let found = lab.wait_for("the first line", PATIENCE, || {
+    let found = lab.wait_for("the first line", WAIT_TIMEOUT, || {
         status = ha1
             .command()
             .arg("status")

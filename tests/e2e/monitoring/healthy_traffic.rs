@@ -13,7 +13,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, problems};
 use crate::support::program::Program;
 use crate::support::prometheus::Prometheus;
-use crate::support::scene::{self, PATIENCE, POST, VIP, sum};
+use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, sum};
 use crate::support::servers::{postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
@@ -152,7 +152,7 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
     );
     await_none(&lab, &["ha1", "ha2"])?;
     let _prometheus = Prometheus::start(&lab.logs().join("prometheus"), &settings)?;
-    lab.wait_for("the first scrapes", 2 * PATIENCE, || {
+    lab.wait_for("the first scrapes", 2 * WAIT_TIMEOUT, || {
         Prometheus::number("sum(up)") == Some(2.0)
     })?;
 

@@ -19,7 +19,7 @@ use self::recording::Recording;
 use crate::support::alerting::{Alertmanager, evaluate};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{PATIENCE, VIP};
+use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, CONFIG, Stage};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -251,7 +251,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
             .succeed()
             .unwrap_or_default()
     };
-    lab.wait_for("a backend for the client", PATIENCE, || {
+    lab.wait_for("a backend for the client", WAIT_TIMEOUT, || {
         list().contains("primary")
     })?;
     let json: Value = serde_json::from_str(
@@ -279,7 +279,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
         status(node)
             .starts_with(b"`ha1` holds `vi_1`, `vi_2`. There is 1 problem.\ndegraded: `app/app2` ")
     };
-    lab.wait_for("all nodes to report the backend", 4 * PATIENCE, || {
+    lab.wait_for("all nodes to report the backend", 4 * WAIT_TIMEOUT, || {
         lab.nodes().iter().all(fails)
     })?;
     Ok(())

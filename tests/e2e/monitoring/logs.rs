@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, Scene, sum};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_transition_is_one_line_with_vip_from_to_and_cause),
@@ -52,7 +52,7 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
         ("backup", "active", "resignation"),
         ("active", "backup", "priority"),
     ];
-    scene.lab.wait_for("all lines", PATIENCE, || {
+    scene.lab.wait_for("all lines", WAIT_TIMEOUT, || {
         transitions(ha2).len() >= steps.len()
     })?;
     let lines = transitions(ha2);
@@ -79,8 +79,8 @@ fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
-    ha1.wait_exit(PATIENCE)?;
-    scene.lab.wait_for("the log's end", PATIENCE, || {
+    ha1.wait_exit(WAIT_TIMEOUT)?;
+    scene.lab.wait_for("the log's end", WAIT_TIMEOUT, || {
         ha1.log_text().contains("--- ended")
     })?;
     let text = ha1.log_text();
@@ -121,15 +121,15 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
             .args(["run", "--log", "journald", "--node", "ha1", "--config"])
             .arg(ha1.config());
     })?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2));
-    lab.wait_for("the reason", PATIENCE, || {
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(2));
+    lab.wait_for("the reason", WAIT_TIMEOUT, || {
         ha1.log_text()
             .contains("error: can't connect to the journal")
     })?;
     fs::create_dir_all(directory)?;
     let journal = UnixDatagram::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
-    journal.set_read_timeout(Some(PATIENCE))?;
+    journal.set_read_timeout(Some(WAIT_TIMEOUT))?;
     ha1.start_with(|command| {
         command
             .args(["run", "--log", "journald", "--node", "ha1", "--config"])
@@ -172,7 +172,7 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
     let hear = |what: &str| -> Result<String, Box<dyn Error>> {
         loop {
             let line = heard
-                .recv_timeout(PATIENCE)
+                .recv_timeout(WAIT_TIMEOUT)
                 .map_err(|e| format!("{what}: {e}"))?;
             if line.contains(what) {
                 return Ok(line);
@@ -188,7 +188,7 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
     );
     hear(" failover.complete vip=\"vi_1\"")?;
     ha2.terminate()?;
-    ha2.wait_exit(PATIENCE)?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
     ha2.start()?;
     hear(" node.started node=\"ha2\"")?;
     hear(" vip.acquired vip=\"vi_1\"")?;

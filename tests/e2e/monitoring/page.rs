@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
 use crate::support::harness::{self, Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
@@ -176,7 +176,7 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
 
     drain(TOKEN)?;
     browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
-    scene.lab.wait_for("the override", PATIENCE, || {
+    scene.lab.wait_for("the override", WAIT_TIMEOUT, || {
         backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain")
     })?;
     browser.wait_for(

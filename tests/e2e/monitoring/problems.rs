@@ -17,7 +17,7 @@ use rustix::thread::{set_thread_gid, set_thread_uid};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
@@ -97,7 +97,7 @@ fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -
     await_none(&lab, &["ha1", "ha2"])?;
     // A node that leaves in an orderly way is not missing.
     lab.node("ha2")?.terminate()?;
-    lab.node("ha2")?.wait_exit(PATIENCE)?;
+    lab.node("ha2")?.wait_exit(WAIT_TIMEOUT)?;
     await_none(&lab, &["ha1"])
 }
 
@@ -180,7 +180,7 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
     await_none(&scene.lab, &["ha1", "ha2"])?;
     scene
         .lab
-        .wait_for("the first result of the check", PATIENCE, || {
+        .wait_for("the first result of the check", WAIT_TIMEOUT, || {
             scene
                 .node("ha1")
                 .is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
@@ -347,7 +347,7 @@ fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcom
         |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
     Ok(scene
         .lab
-        .wait_for("the status to name the limit", PATIENCE, || {
+        .wait_for("the status to name the limit", WAIT_TIMEOUT, || {
             // The first client that is served keeps its connection.
             if clients.len() < 200 {
                 clients.extend(
@@ -367,15 +367,17 @@ fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sand
     operate(ha2, &["drain", "--node", "ha2"])?;
     scene.node("ha1")?.kill9_daemon()?;
     let mut kinds = Vec::new();
-    scene.lab.wait_for("the VIP to be reported", PATIENCE, || {
-        kinds.extend(
-            problems(ha2)
-                .unwrap_or_default()
-                .into_iter()
-                .map(|(kind, _)| kind),
-        );
-        kinds.iter().any(|kind| kind == "vip_without_holder")
-    })?;
+    scene
+        .lab
+        .wait_for("the VIP to be reported", WAIT_TIMEOUT, || {
+            kinds.extend(
+                problems(ha2)
+                    .unwrap_or_default()
+                    .into_iter()
+                    .map(|(kind, _)| kind),
+            );
+            kinds.iter().any(|kind| kind == "vip_without_holder")
+        })?;
     assert!(
         kinds.iter().all(|kind| kind != "node_starting"),
         "{kinds:?}"
@@ -419,7 +421,7 @@ fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandb
             .within(|| TcpStream::connect("127.0.0.1:80"))
     };
     let clients = (0..3).map(connect).collect::<Result<Vec<_>, _>>()?;
-    lab.wait_for("ha2 to show three connections", PATIENCE, || shows(3))?;
+    lab.wait_for("ha2 to show three connections", WAIT_TIMEOUT, || shows(3))?;
     drop(clients);
-    Ok(lab.wait_for("ha2 to show none", PATIENCE, || shows(0))?)
+    Ok(lab.wait_for("ha2 to show none", WAIT_TIMEOUT, || shows(0))?)
 }

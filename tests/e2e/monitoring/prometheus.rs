@@ -12,7 +12,7 @@ use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::scene::{CHINTHE, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(one_active_node_of_five_before_and_after_a_failover),
@@ -46,12 +46,14 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         let mut last = None;
-        let seen = scene
-            .lab
-            .wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
+        let seen = scene.lab.wait_for(
+            &format!("Prometheus to see {what}"),
+            2 * WAIT_TIMEOUT,
+            || {
                 last = Prometheus::number(query);
                 last.is_some_and(|number| (number - wanted).abs() < 0.1)
-            });
+            },
+        );
         if seen.is_err() {
             eprintln!(
                 "{query}: {last:?}\n{}",

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::support::cluster::{SEED, file};
 use crate::support::harness::{self, Outcome, Test, endurance, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, FAILOVER, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_reports_the_trace_of_the_latest_failover),
@@ -69,7 +69,7 @@ impl Collector {
             Ok(process) => {
                 let collector = Self { process, output };
                 // Spans from before the collector's start are lost.
-                if holds_within(PATIENCE, || {
+                if holds_within(WAIT_TIMEOUT, || {
                     TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()
                 }) {
                     Ok(Some(collector))
@@ -183,7 +183,7 @@ fn await_trace(
         .iter()
         .map(|(name, node)| ((*name).to_owned(), (*node).to_owned()))
         .collect();
-    let complete = lab.wait_for("the whole trace", PATIENCE, || {
+    let complete = lab.wait_for("the whole trace", WAIT_TIMEOUT, || {
         told(&spans()).is_superset(&wanted)
     });
     let spans = spans();
@@ -223,7 +223,7 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
         };
         scene
             .lab
-            .wait_for(&format!("{name} to name the trace"), PATIENCE, || {
+            .wait_for(&format!("{name} to name the trace"), WAIT_TIMEOUT, || {
                 vip()["traceparent"] == format!("00-{trace}-{root}-01")
             })?;
         let events: Value = serde_json::from_str(&node.get("/api/v1/events")?)?;
@@ -261,7 +261,7 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
         .command()
         .args(["drain", "myweb/web1"])
         .succeed()?;
-    let seen = scene.lab.wait_for("the operator's span", PATIENCE, || {
+    let seen = scene.lab.wait_for("the operator's span", WAIT_TIMEOUT, || {
         let spans = collector.spans();
         let of = |name: &str| {
             spans
@@ -296,10 +296,10 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("every span to be delivered", PATIENCE, || {
+        .wait_for("every span to be delivered", WAIT_TIMEOUT, || {
             counted("ended") > 5.0 && (counted("ended") - counted("delivered")).abs() < 0.5
         })?;
-    scene.lab.wait_for("the stop's span", PATIENCE, || {
+    scene.lab.wait_for("the stop's span", WAIT_TIMEOUT, || {
         collector
             .spans()
             .iter()
@@ -339,7 +339,7 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
         let turn = began + whole * (round + 1) / (moves / 2);
         scene
             .lab
-            .wait_for("the next move's turn", whole + PATIENCE, || {
+            .wait_for("the next move's turn", whole + WAIT_TIMEOUT, || {
                 Instant::now() >= turn
             })?;
         if round == moves / 10 {
@@ -355,7 +355,7 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
         assert!(after - before < SPANS_BYTES, "{before} bytes, then {after}");
     }
     scene.node("ha1")?.terminate()?;
-    let stopped = scene.node("ha1")?.wait_exit(PATIENCE)?;
+    let stopped = scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
     assert!(stopped.success(), "{stopped:?}");
     drop(silent);
     Ok(())

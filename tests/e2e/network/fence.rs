@@ -11,7 +11,7 @@ use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::nftables::{delete_table, has_table};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, VIP, has_vip};
+use crate::support::scene::{self, FAILOVER, LEASE, Scene, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_node_is_silent_long_before_its_lease_ends),
@@ -38,9 +38,11 @@ fn fenced(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
 }
 
 fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error::Error>> {
-    let scene = Scene::of(scene::impatient(sandbox).config(ConfigSource::Text(config.into())))?;
+    let scene = Scene::of(
+        scene::with_short_hang_timeout(sandbox).config(ConfigSource::Text(config.into())),
+    )?;
     for node in ["ha1", "ha2"] {
-        scene.lab.wait_for("the fence", PATIENCE, || {
+        scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
             is_fenced(&scene.lab, node).unwrap_or(false)
         })?;
         assert!(has_table(scene.lab.machine(node)?)?);
@@ -70,9 +72,9 @@ fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome
         .lab
         .machine("client")?
         .namespace()
-        .within(move || TcpStream::connect_timeout(&door, PATIENCE));
+        .within(move || TcpStream::connect_timeout(&door, WAIT_TIMEOUT));
     assert!(reached.is_ok(), "{reached:?}");
-    scene.lab.wait_for("the lease to end", PATIENCE, || {
+    scene.lab.wait_for("the lease to end", WAIT_TIMEOUT, || {
         scene
             .lab
             .machine("ha1")
@@ -117,9 +119,11 @@ fn a_flushed_table_is_restored(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
     let machine = scene.lab.machine("ha1")?;
     delete_table(machine)?;
-    scene.lab.wait_for("the table to be back", PATIENCE, || {
-        has_table(machine).unwrap_or(false)
-    })?;
+    scene
+        .lab
+        .wait_for("the table to be back", WAIT_TIMEOUT, || {
+            has_table(machine).unwrap_or(false)
+        })?;
     assert!(is_fenced(&scene.lab, "ha1")?);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
@@ -135,14 +139,14 @@ fn a_repeatedly_removed_table_is_no_longer_restored(sandbox: Sandbox) -> Outcome
     let scene = fenced(sandbox)?;
     let machine = scene.lab.machine("ha1")?;
     for _ in 0..3 {
-        scene.lab.wait_for("the table", PATIENCE, || {
+        scene.lab.wait_for("the table", WAIT_TIMEOUT, || {
             has_table(machine).unwrap_or(false)
         })?;
         delete_table(machine)?;
     }
     let ha1 = scene.node("ha1")?;
     let mut status = serde_json::Value::Null;
-    scene.lab.wait_for("ha1 to give it up", PATIENCE, || {
+    scene.lab.wait_for("ha1 to give it up", WAIT_TIMEOUT, || {
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "off"
     })?;
@@ -170,7 +174,7 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     let arp_monitor = lab.arp_monitor(VIP)?;
     let ha1 = lab.node("ha1")?;
     let mut status = serde_json::Value::Null;
-    lab.wait_for("ha1 to do without the fence", PATIENCE, || {
+    lab.wait_for("ha1 to do without the fence", WAIT_TIMEOUT, || {
         status = ha1.status().unwrap_or_default();
         let why = status["vips"][0]["fence_missing"]
             .as_str()
@@ -178,19 +182,23 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
         why.contains("7781") && why.contains("eth1")
     })?;
     assert_eq!(status["vips"][0]["fence"], "off");
-    lab.wait_for("ha1 to answer", PATIENCE, || {
+    lab.wait_for("ha1 to answer", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     // The answers continue: fifty in a row take a second.
     let answers = || arp_monitor.spans().last().map_or(0, |span| span.answers);
     let before = answers();
-    lab.wait_for("fifty more answers", PATIENCE, || answers() >= before + 50)?;
+    lab.wait_for("fifty more answers", WAIT_TIMEOUT, || {
+        answers() >= before + 50
+    })?;
     assert_eq!(arp_monitor.double_answers(), 0);
     Ok(())
 }
 
 fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -> Outcome {
-    let lab = scene::impatient(sandbox).without_daemons().start()?;
+    let lab = scene::with_short_hang_timeout(sandbox)
+        .without_daemons()
+        .start()?;
     let snat = "table ip router { chain out { type nat hook postrouting priority srcnat; \
                 meta l4proto udp snat to 192.168.56.69:20000-30000; }; }";
     for node in lab.nodes() {
@@ -212,13 +220,13 @@ fn a_stop_leaves_no_table(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(!has_table(ha1.machine())?);
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     ha2.kill9_daemon()?;
     scene
         .lab
-        .wait_for("the guard to take the table down", PATIENCE, || {
+        .wait_for("the guard to take the table down", WAIT_TIMEOUT, || {
             has_table(ha2.machine()).is_ok_and(|there| !there)
         })?;
     scene.assert_one_answerer();
@@ -236,12 +244,12 @@ fn the_table_has_no_effect_after_a_crash(sandbox: Sandbox) -> Outcome {
     );
     scene
         .lab
-        .wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+        .wait_for("the lease to end", WAIT_TIMEOUT, || !has_vip(ha1.machine()))?;
     let silent_since = Instant::now();
     ha1.machine().add_address(VIP, 32)?;
     scene
         .lab
-        .wait_for("the address to be of use again", PATIENCE, || {
+        .wait_for("the address to be of use again", WAIT_TIMEOUT, || {
             scene
                 .arp_monitor
                 .last_answer("ha1")
@@ -259,25 +267,31 @@ fn another_interface_never_answers_for_the_vip(sandbox: Sandbox) -> Outcome {
     ha1.add_interface("eth2")?;
     // By default, Linux answers ARP for all its addresses on all interfaces.
     let asked = scene.arp_monitor.requests();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || {
-        scene.arp_monitor.requests() >= asked + 50
-    })?;
+    scene
+        .lab
+        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
+            scene.arp_monitor.requests() >= asked + 50
+        })?;
     let since = Instant::now();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || {
-        scene.arp_monitor.requests() >= asked + 100
-    })?;
+    scene
+        .lab
+        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
+            scene.arp_monitor.requests() >= asked + 100
+        })?;
     let answerers: Vec<String> = scene.arp_monitor.answerers(since).into_iter().collect();
     assert_eq!(answerers, ["ha1"]);
     // Check that nothing else prevents these answers.
     for _ in 0..3 {
-        scene
-            .lab
-            .wait_for("the table", PATIENCE, || has_table(ha1).unwrap_or(false))?;
+        scene.lab.wait_for("the table", WAIT_TIMEOUT, || {
+            has_table(ha1).unwrap_or(false)
+        })?;
         delete_table(ha1)?;
     }
-    scene.lab.wait_for("eth2 to answer, too", PATIENCE, || {
-        scene.arp_monitor.answerers(since).len() == 2
-    })?;
+    scene
+        .lab
+        .wait_for("eth2 to answer, too", WAIT_TIMEOUT, || {
+            scene.arp_monitor.answerers(since).len() == 2
+        })?;
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file, with};
-use crate::support::scene::{self, PATIENCE, Scene, VIP};
+use crate::support::scene::{self, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(forwarded_connections_continue_while_saved_listings_are_loaded),
@@ -60,7 +60,7 @@ fn replace(scene: &Scene, process: impl Fn() -> Option<Pid>) -> Outcome {
     let is_replaced = || test_kill_process(old).is_err() && process().is_some();
     Ok(scene
         .lab
-        .wait_for("another process", PATIENCE, is_replaced)?)
+        .wait_for("another process", WAIT_TIMEOUT, is_replaced)?)
 }
 
 /// The kernel's number for a spare table. It changes if the table is removed and added again.
@@ -106,7 +106,7 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
     let flushed = Instant::now();
     scene
         .lab
-        .wait_for("a new client to be served", PATIENCE, || {
+        .wait_for("a new client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(flushed)
         })?;
     kill_process(ha1.forwarder()?, Signal::CONT)?;
@@ -154,9 +154,11 @@ fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox)
     let ha1 = scene.node("ha1")?;
     let began = Instant::now();
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
-        ha1.processes("forwarder").is_empty()
-    })?;
+    scene
+        .lab
+        .wait_for("the forwarder's end", WAIT_TIMEOUT, || {
+            ha1.processes("forwarder").is_empty()
+        })?;
     change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
     await_table(&scene, ha1, "inet chinthe_spare")?;
     scene.await_home()?;
@@ -180,9 +182,11 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
     let kernel = file(ha1)?;
     let proxy = with(&kernel, "\"kernel\"", "'proxy'");
     change(ha1, &proxy)?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
-        ha1.processes("forwarder").is_empty()
-    })?;
+    scene
+        .lab
+        .wait_for("the forwarder's end", WAIT_TIMEOUT, || {
+            ha1.processes("forwarder").is_empty()
+        })?;
     let began = Instant::now();
     for _ in 0..10 {
         for config in [&kernel, &proxy] {
@@ -190,9 +194,11 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
             ha1.command().arg("reload").succeed()?;
         }
     }
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
-        ha1.processes("forwarder").is_empty()
-    })?;
+    scene
+        .lab
+        .wait_for("the forwarder's end", WAIT_TIMEOUT, || {
+            ha1.processes("forwarder").is_empty()
+        })?;
     scene.await_home()?;
     let is_refused =
         |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
@@ -216,16 +222,18 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
         let has_only_fence = || tables(ha1.machine()) == ["table netdev chinthe"];
         scene
             .lab
-            .wait_for("the removal of the rules", PATIENCE, has_only_fence)
+            .wait_for("the removal of the rules", WAIT_TIMEOUT, has_only_fence)
     };
 
     // The reload does not wait for a forwarder that hangs.
     let forwarder = ha1.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "\"proxy\""))?;
-    scene.lab.wait_for("the forwarder's end", PATIENCE, || {
-        test_kill_process(forwarder).is_err()
-    })?;
+    scene
+        .lab
+        .wait_for("the forwarder's end", WAIT_TIMEOUT, || {
+            test_kill_process(forwarder).is_err()
+        })?;
     await_removal()?;
 
     nft(ha1.machine(), &["--file", &saved])?;
@@ -255,7 +263,7 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
     };
     scene
         .lab
-        .wait_for("the table to be replaced", PATIENCE, is_replaced)?;
+        .wait_for("the table to be replaced", WAIT_TIMEOUT, is_replaced)?;
     scene.await_progress(&sessions)?;
 
     // It can't replace one that another process owns.
@@ -297,7 +305,7 @@ fn an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_re
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene
         .lab
-        .wait_for("both nodes to report it", PATIENCE, || {
+        .wait_for("both nodes to report it", WAIT_TIMEOUT, || {
             is_reported_by(ha1) && is_reported_by(ha2)
         })?;
 
@@ -318,7 +326,7 @@ fn an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_re
     let is_forgotten = || !is_reported_by(ha1) && !is_reported_by(ha2);
     scene
         .lab
-        .wait_for("the problem to end", PATIENCE, is_forgotten)?;
+        .wait_for("the problem to end", WAIT_TIMEOUT, is_forgotten)?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -371,7 +379,7 @@ fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> 
     let before = counters()?;
 
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
-    scene.lab.wait_for("the move", PATIENCE, || {
+    scene.lab.wait_for("the move", WAIT_TIMEOUT, || {
         scene.arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     scene.await_drained()?;
@@ -380,9 +388,11 @@ fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> 
         socket.set_ttl(time_to_live)?;
         socket.send_to(b"late", (VIP, 9))?;
     }
-    scene.lab.wait_for("the end of the rules", PATIENCE, || {
-        tables(ha1) == ["table netdev chinthe"]
-    })?;
+    scene
+        .lab
+        .wait_for("the end of the rules", WAIT_TIMEOUT, || {
+            tables(ha1) == ["table netdev chinthe"]
+        })?;
     assert_eq!(counters()?, before);
     Ok(())
 }

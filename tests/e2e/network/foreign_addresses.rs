@@ -10,7 +10,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, has_address, has_vip};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, has_address, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay),
@@ -28,7 +28,7 @@ fn add_vip(machine: &Machine) -> Outcome {
 /// Waits until the node has logged that it removed a foreign address.
 fn await_removal(lab: &Lab, node: &str) -> Outcome {
     let node = lab.node(node)?;
-    lab.wait_for("the foreign address to be removed", PATIENCE, || {
+    lab.wait_for("the foreign address to be removed", WAIT_TIMEOUT, || {
         node.log_text().lines().any(|line| {
             line.contains("vip.foreign_address")
                 && line.contains(&format!("{VIP}/24"))
@@ -67,9 +67,10 @@ fn a_vip_that_is_added_to_a_backup_is_removed(sandbox: Sandbox) -> Outcome {
     assert!(!has_vip(ha2));
     scene.await_home()?;
     add_vip(ha2)?;
-    scene
-        .lab
-        .wait_for("the other node to report it as a problem", PATIENCE, || {
+    scene.lab.wait_for(
+        "the other node to report it as a problem",
+        WAIT_TIMEOUT,
+        || {
             let status = scene
                 .node("ha1")
                 .and_then(chinthe_lab::Node::status)
@@ -78,7 +79,8 @@ fn a_vip_that_is_added_to_a_backup_is_removed(sandbox: Sandbox) -> Outcome {
             problems
                 .iter()
                 .any(|problem| problem["kind"] == "vip_address_added")
-        })?;
+        },
+    )?;
     assert!(!has_vip(ha2));
     Ok(())
 }
@@ -103,10 +105,10 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     let mut client = lab
         .machine("client")?
         .namespace()
-        .within(move || TcpStream::connect_timeout(&address, PATIENCE))?;
+        .within(move || TcpStream::connect_timeout(&address, WAIT_TIMEOUT))?;
     let (mut server, _) = listener.accept()?;
     for stream in [&client, &server] {
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     }
     echo(&mut client, &mut server)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
@@ -116,7 +118,7 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     // The stop would wait for the connection.
     drop((client, server));
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    scene.node("ha1")?.wait_exit(PATIENCE)?;
+    scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     Ok(())
 }
@@ -144,7 +146,7 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    scene.node("ha1")?.wait_exit(PATIENCE)?;
+    scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
     assert!(
         has_route("ha2")? && !has_route("ha1")?,
         "the route moves with the VIP"

@@ -6,7 +6,7 @@ use chinthe_lab::{Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP, has_vip, sum, transitions};
+use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT, has_vip, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_guard_that_hangs_is_replaced_and_the_vip_stays),
@@ -24,7 +24,7 @@ fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
     let before = transitions(node)?;
     let began = Instant::now();
     kill_process(guard, signal)?;
-    scene.lab.wait_for("another guard", PATIENCE, || {
+    scene.lab.wait_for("another guard", WAIT_TIMEOUT, || {
         node.guard().is_ok_and(|other| other != guard) && node.log_text().contains("guard.started")
     })?;
     // Longer than any hold or lease of the old guard.
@@ -55,7 +55,7 @@ fn a_guard_that_hangs_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome
 }
 
 fn a_guard_that_is_killed_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::impatient(sandbox))?;
+    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
@@ -80,16 +80,18 @@ fn a_removed_address_is_restored_at_once_and_counted(sandbox: Sandbox) -> Outcom
     let ha1 = scene.node("ha1")?;
     let began = Instant::now();
     ha1.machine().remove_address(VIP)?;
-    scene.lab.wait_for("it to be counted", PATIENCE, || {
+    scene.lab.wait_for("it to be counted", WAIT_TIMEOUT, || {
         sum(ha1, "chinthe_vip_address_removals_total", &["vip=\"vi_1\""]).is_ok_and(|n| n >= 1.0)
     })?;
-    scene.lab.wait_for("the address to be back", PATIENCE, || {
-        has_vip(ha1.machine())
-    })?;
+    scene
+        .lab
+        .wait_for("the address to be back", WAIT_TIMEOUT, || {
+            has_vip(ha1.machine())
+        })?;
     let since = Instant::now();
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     let gap = scene.client.gap(began);
@@ -106,7 +108,7 @@ fn a_node_whose_address_is_removed_repeatedly_hands_over(sandbox: Sandbox) -> Ou
         for _ in 0..3 {
             scene
                 .lab
-                .wait_for("the address", PATIENCE, || has_vip(ha1.machine()))?;
+                .wait_for("the address", WAIT_TIMEOUT, || has_vip(ha1.machine()))?;
             ha1.machine().remove_address(VIP)?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address, has_vip, sum};
+use crate::support::scene::{self, FAILOVER, POST, Scene, WAIT_TIMEOUT, has_address, has_vip, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
@@ -25,7 +25,7 @@ pub(super) const TESTS: &[Test] = &[
 const INTERFACE: &str = "eth1";
 
 fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::impatient(sandbox))?;
+    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
     let ha1 = scene.lab.machine("ha1")?;
     let ha2 = scene.lab.machine("ha2")?;
     // The holder's interface.
@@ -55,7 +55,7 @@ fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sand
     );
     scene
         .lab
-        .wait_for("the end of the draining", PATIENCE, || !has_vip(ha1))?;
+        .wait_for("the end of the draining", WAIT_TIMEOUT, || !has_vip(ha1))?;
     scene.moves_to("ha1", |_| ha1.rename_interface("old", INTERFACE))?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -127,7 +127,7 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
     ha2.add_address(other, 24)?;
     scene
         .lab
-        .wait_for("ha1 to see ha2 at its new address", PATIENCE, || {
+        .wait_for("ha1 to see ha2 at its new address", WAIT_TIMEOUT, || {
             sees_ha2_at(other)
         })?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
@@ -136,7 +136,7 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
     ha2.add_address(ha2.address(), 24)?;
     scene
         .lab
-        .wait_for("ha1 to see ha2 at its old address", PATIENCE, || {
+        .wait_for("ha1 to see ha2 at its old address", WAIT_TIMEOUT, || {
             sees_ha2_at(ha2.address())
         })?;
     scene.await_home()?;
@@ -154,12 +154,12 @@ fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Out
     ha1.start_with(|command| {
         command.args(["run", "--config"]).arg(ha1.config());
     })?;
-    lab.wait_for("a node without an entry", PATIENCE, || {
+    lab.wait_for("a node without an entry", WAIT_TIMEOUT, || {
         ha1.log_text().contains("node.started")
     })?;
     ha1.machine().add_address(address, 24)?;
     assert_eq!(
-        ha1.wait_exit(PATIENCE)?.code(),
+        ha1.wait_exit(WAIT_TIMEOUT)?.code(),
         Some(2),
         "systemd starts it again"
     );
@@ -204,7 +204,7 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
     })?;
     scene
         .lab
-        .wait_for("ha2 to have the IPv6 address", PATIENCE, || {
+        .wait_for("ha2 to have the IPv6 address", WAIT_TIMEOUT, || {
             has_address(ha2, IPV6_VIP.into())
         })?;
     scene.assert_one_answerer();
@@ -225,7 +225,7 @@ fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> 
     };
     scene
         .lab
-        .wait_for("the reason to be counted", PATIENCE, || {
+        .wait_for("the reason to be counted", WAIT_TIMEOUT, || {
             refused().is_ok_and(|count| count >= 1.0)
         })?;
     // ha1 has the higher priority and doesn't try to take the VIP.

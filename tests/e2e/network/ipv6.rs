@@ -6,7 +6,7 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address, sum};
+use crate::support::scene::{self, FAILOVER, POST, Scene, WAIT_TIMEOUT, has_address, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_moves_whatever_happens_to_its_holder_and_comes_home),
@@ -41,7 +41,7 @@ fn with_addresses(addresses: &str) -> ConfigSource {
 }
 
 fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let lab = scene::impatient(sandbox)
+    let lab = scene::with_short_hang_timeout(sandbox)
         .config(with_addresses("\"fd56::69/64\""))
         .start()?;
     Scene::watch_at(lab, target())
@@ -88,7 +88,7 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
         has_address(ha1, VIP.into()),
         "its kernel has the address still, and says nothing"
     );
-    scene.lab.wait_for("its lease to end", PATIENCE, || {
+    scene.lab.wait_for("its lease to end", WAIT_TIMEOUT, || {
         !has_address(ha1, VIP.into())
     })?;
     comes_home(&scene, |lab| lab.node("ha1")?.cont())?;
@@ -100,7 +100,9 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let config = with_addresses("\"192.168.56.69/24\", \"fd56::69/64\"");
-    let lab = scene::impatient(sandbox).config(config).start()?;
+    let lab = scene::with_short_hang_timeout(sandbox)
+        .config(config)
+        .start()?;
     let other = (
         lab.arp_monitor(VIP)?,
         lab.client(scene::requests_to(target()))?,
@@ -109,13 +111,13 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let follows = |to: &str| -> Outcome {
         scene
             .lab
-            .wait_for("the other address to follow", PATIENCE, || {
+            .wait_for("the other address to follow", WAIT_TIMEOUT, || {
                 other.0.holder().as_deref() == Some(to)
             })?;
         let since = Instant::now();
         scene
             .lab
-            .wait_for("its client to be served", PATIENCE, || {
+            .wait_for("its client to be served", WAIT_TIMEOUT, || {
                 other.1.answered_since(since)
             })?;
         Ok(())
@@ -151,12 +153,12 @@ fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcom
         )
         .map(|count| count > 0.0)
     };
-    lab.wait_for("the conflict to be counted", PATIENCE, || {
+    lab.wait_for("the conflict to be counted", WAIT_TIMEOUT, || {
         noticed("ha1").unwrap_or(false)
     })?;
     let asked = arp_monitor.requests();
     // Longer than any lease.
-    lab.wait_for("four seconds of questions", PATIENCE, || {
+    lab.wait_for("four seconds of questions", WAIT_TIMEOUT, || {
         arp_monitor.requests() >= asked + 200
     })?;
     let answerers: Vec<String> = arp_monitor
@@ -166,7 +168,7 @@ fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcom
         .collect();
     assert_eq!(answerers, ["web1"]);
     lab.machine("web1")?.remove_address(VIP)?;
-    lab.wait_for("ha1 to take it", PATIENCE, || {
+    lab.wait_for("ha1 to take it", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     Ok(())
@@ -176,13 +178,17 @@ fn another_interface_never_says_that_the_vip_is_there(sandbox: Sandbox) -> Outco
     let scene = start(sandbox)?;
     scene.lab.machine("ha1")?.add_interface("eth2")?;
     let asked = scene.arp_monitor.requests();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || {
-        scene.arp_monitor.requests() >= asked + 50
-    })?;
+    scene
+        .lab
+        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
+            scene.arp_monitor.requests() >= asked + 50
+        })?;
     let since = Instant::now();
-    scene.lab.wait_for("fifty more questions", PATIENCE, || {
-        scene.arp_monitor.requests() >= asked + 100
-    })?;
+    scene
+        .lab
+        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
+            scene.arp_monitor.requests() >= asked + 100
+        })?;
     let answerers = scene.arp_monitor.answerers(since);
     assert_eq!(answerers.into_iter().collect::<Vec<_>>(), ["ha1"]);
     scene.assert_one_answerer();

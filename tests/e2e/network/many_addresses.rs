@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
@@ -68,7 +68,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
     );
     let config = POST.replace("address = \"192.168.56.69\"", &addresses);
     assert_ne!(config, POST);
-    let lab = scene::impatient(sandbox)
+    let lab = scene::with_short_hang_timeout(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
@@ -79,7 +79,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
     let scene = Scene::watch(lab)?;
     let ha1 = scene.node("ha1")?;
     let mut status = Value::Null;
-    scene.lab.wait_for("the fence", PATIENCE, || {
+    scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "on"
     })?;
@@ -111,7 +111,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
         .config(ConfigSource::Text(config))
         .start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the views of ha2", PATIENCE, || {
+    lab.wait_for("the views of ha2", WAIT_TIMEOUT, || {
         let status = ha1.status().unwrap_or_default();
         let backends = status["services"][SERVICES]["backends"]
             .as_array()
@@ -153,17 +153,21 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
                 .count(),
         )
     };
-    scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || {
-        held("ha1") == Some(MANY)
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to hold all VIPs", WAIT_TIMEOUT, || {
+            held("ha1") == Some(MANY)
+        })?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || {
-        held("ha2") == Some(MANY)
-    })?;
+    scene
+        .lab
+        .wait_for("ha2 to hold all VIPs", WAIT_TIMEOUT, || {
+            held("ha2") == Some(MANY)
+        })?;
     assert_eq!(held("ha1"), Some(0));
     let before = scene.node("ha2")?.log_text().len();
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.lab.wait_for("the failback", PATIENCE, || {
+    scene.lab.wait_for("the failback", WAIT_TIMEOUT, || {
         held("ha1") == Some(MANY) && held("ha2") == Some(0)
     })?;
     let log = scene.node("ha2")?.log_text();
@@ -206,7 +210,7 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("the fence of the second daemon", PATIENCE, || {
+        .wait_for("the fence of the second daemon", WAIT_TIMEOUT, || {
             fence().is_some_and(|on| on == "on")
         })?;
     stop(second)?;

@@ -9,7 +9,7 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, TARGET, T
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, holder};
+use crate::support::scene::{self, POST, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder),
@@ -24,7 +24,7 @@ fn await_connection(lab: &Lab, from: &str, to: SocketAddr) -> Result<(), LabErro
     let namespace = lab.machine(from)?.namespace();
     lab.wait_for(
         &format!("a connection from {from} to {to}"),
-        PATIENCE,
+        WAIT_TIMEOUT,
         || {
             namespace
                 .within(|| TcpStream::connect_timeout(&to, Duration::from_millis(200)))
@@ -35,7 +35,7 @@ fn await_connection(lab: &Lab, from: &str, to: SocketAddr) -> Result<(), LabErro
 
 fn await_holder(lab: &Lab, name: &str) -> Result<(), LabError> {
     let node = lab.node(name)?;
-    lab.wait_for(&format!("{name} to hold the VIP"), PATIENCE, || {
+    lab.wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, || {
         holder(node).as_deref() == Some(name)
     })
 }
@@ -131,12 +131,12 @@ fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
             await_connection(&lab, client, TARGET.into())?;
         }
         node.terminate()?;
-        node.wait_exit(PATIENCE)?;
+        node.wait_exit(WAIT_TIMEOUT)?;
         let left = || {
             ["rule", "-4 route show table all"]
                 .map(|what| ip(node.machine(), what).unwrap_or_default())
         };
-        lab.wait_for("the rules and routes to be removed", PATIENCE, || {
+        lab.wait_for("the rules and routes to be removed", WAIT_TIMEOUT, || {
             !left().concat().contains("7781000")
         })?;
     }

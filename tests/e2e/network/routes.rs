@@ -7,7 +7,7 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, with};
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
@@ -36,7 +36,7 @@ fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
     let has_them = || ["198.51.100.7", "198.51.101.7", "2001:db8:2::7"].map(is_routed) == expected;
     Ok(lab.wait_for(
         &format!("the routes of {} to be {expected:?}", node.name()),
-        PATIENCE,
+        WAIT_TIMEOUT,
         has_them,
     )?)
 }

@@ -12,7 +12,7 @@ use crate::support::active_cluster::Cluster;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_holder_has_the_listed_rules_at_rest_and_while_it_drains).rewrites_packets(),
@@ -105,7 +105,7 @@ fn check(lab: &Lab, node: &str, name: &str) -> Outcome {
         .join(format!("tests/e2e/network/rulesets/{name}.nft"));
     let expected = fs::read_to_string(&path).unwrap_or_default();
     // The rules follow the status after a moment.
-    holds_within(PATIENCE / 2, || listing(node) == expected);
+    holds_within(WAIT_TIMEOUT / 2, || listing(node) == expected);
     let found = listing(node);
     let lines: Vec<&str> = found.lines().map(str::trim).collect();
     assert!(!lines.is_empty(), "the node has no tables");
@@ -158,14 +158,14 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
     cluster.await_well()?;
     cluster
         .lab
-        .wait_for("the end of the draining", PATIENCE, || {
+        .wait_for("the end of the draining", WAIT_TIMEOUT, || {
             !listing(cluster.node(1)).contains("the ring")
         })?;
     check(&cluster.lab, "ha1", "holder")?;
     let _open = cluster.connect(2)?;
     cluster.tell(1, "move vi_1 ha2")?;
     cluster.await_holder(2)?;
-    cluster.lab.wait_for("the ring", PATIENCE, || {
+    cluster.lab.wait_for("the ring", WAIT_TIMEOUT, || {
         listing(cluster.node(1)).contains("the ring")
     })?;
     check(&cluster.lab, "ha1", "draining")

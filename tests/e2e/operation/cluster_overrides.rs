@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET};
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE, backend, is_ready};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
@@ -38,7 +38,7 @@ fn await_all(lab: &Lab) -> Outcome {
         let name = node.name();
         lab.wait_for(
             &format!("{name} to be ready and to know all three"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 is_ready(node)
                     && members(node)
@@ -67,7 +67,7 @@ fn all_show(lab: &Lab, web: &str, admin: &str) -> bool {
 fn ask(lab: &Lab, at: Ipv4Addr) -> Result<String, Box<dyn Error>> {
     let space = lab.machine("client")?.namespace();
     let mut stream = space.within(|| TcpStream::connect((at, TARGET.port())))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -94,18 +94,18 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
     let mut open = Vec::new();
     for _ in 0..4 {
         let mut stream = space.within(|| TcpStream::connect((ha3, TARGET.port())))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n")?;
         open.push(stream);
     }
-    lab.wait_for("web1 to have some of them", PATIENCE, || {
+    lab.wait_for("web1 to have some of them", WAIT_TIMEOUT, || {
         lab.node("ha3").is_ok_and(|node| {
             backend(node, "web1").is_ok_and(|web| web["connections_active"].as_u64() >= Some(2))
         })
     })?;
 
     well(lab.node("ha2")?, &["drain", "myweb/web1"])?;
-    lab.wait_for("all nodes to drain web1", PATIENCE, || {
+    lab.wait_for("all nodes to drain web1", WAIT_TIMEOUT, || {
         all_show(&lab, "web1", "drain")
     })?;
     for (node, heard) in [("ha1", 1.0), ("ha2", 0.0), ("ha3", 1.0)] {
@@ -119,7 +119,7 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
         // Bytes are counted once per round of the worker, which may not be over yet.
         lab.wait_for(
             &format!("{} to have had bytes", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let gossip = node.metric("chinthe_gossip_bytes_total{direction=\"in\"}");
                 gossip.is_ok_and(|bytes| bytes > Some(1000.0))
@@ -146,9 +146,9 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
     // All nodes restart one after the other, also the one with the command.
     for node in lab.nodes() {
         node.terminate()?;
-        node.wait_exit(PATIENCE)?;
+        node.wait_exit(WAIT_TIMEOUT)?;
         node.start()?;
-        lab.wait_for(&format!("{} to be back", node.name()), PATIENCE, || {
+        lab.wait_for(&format!("{} to be back", node.name()), WAIT_TIMEOUT, || {
             is_ready(node)
         })?;
         assert_eq!(
@@ -173,10 +173,10 @@ fn an_override_ends_on_all_nodes_after_its_time(sandbox: Sandbox) -> Outcome {
     let lasting = Duration::from_secs(3);
     let said = Instant::now();
     well(lab.node("ha2")?, &["drain", "*/web2", "--for", "3s"])?;
-    lab.wait_for("all nodes to drain web2", PATIENCE, || {
+    lab.wait_for("all nodes to drain web2", WAIT_TIMEOUT, || {
         all_show(&lab, "web2", "drain")
     })?;
-    lab.wait_for("all nodes to use web2 again", PATIENCE, || {
+    lab.wait_for("all nodes to use web2 again", WAIT_TIMEOUT, || {
         all_show(&lab, "web2", "ready")
     })?;
     assert!(said.elapsed() >= lasting, "after {:?}", said.elapsed());
@@ -212,7 +212,7 @@ fn of_two_opposite_overrides_the_same_one_wins_on_all_nodes(sandbox: Sandbox) ->
         };
         lab.nodes().iter().map(state).collect()
     };
-    lab.wait_for("all nodes to agree", PATIENCE, || {
+    lab.wait_for("all nodes to agree", WAIT_TIMEOUT, || {
         let states = states();
         states
             .iter()
@@ -220,7 +220,7 @@ fn of_two_opposite_overrides_the_same_one_wins_on_all_nodes(sandbox: Sandbox) ->
     })?;
     // This is stable: the same override has won on all nodes.
     let first = states();
-    lab.wait_for("some rounds of gossip", PATIENCE, || {
+    lab.wait_for("some rounds of gossip", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(|node| {
             node.metric("chinthe_peer_messages_total{channel=\"gossip\",direction=\"in\"}")
                 .is_ok_and(|count| count >= Some(50.0))

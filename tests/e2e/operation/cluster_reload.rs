@@ -10,7 +10,7 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
@@ -37,7 +37,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     let nodes = scene.lab.nodes();
     let ha1 = scene.node("ha1")?;
     let ha3 = scene.node("ha3")?;
-    scene.lab.wait_for("the views of ha3", PATIENCE, || {
+    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     let file = |weight: u16| {
@@ -135,13 +135,13 @@ fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sa
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     ha1.start()?;
-    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    lab.wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let errors = reload(ha1).exit_with(&[1])?;
     assert!(errors.starts_with("error: node `ha2`: "), "{errors}");
     ha2.start()?;
-    lab.wait_for("ha2 to be ready", PATIENCE, || is_ready(ha2))?;
+    lab.wait_for("ha2 to be ready", WAIT_TIMEOUT, || is_ready(ha2))?;
     ha2.terminate()?;
-    ha2.wait_exit(PATIENCE)?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
     ha1.command().arg("upgrade").succeed()?;
     reload(ha1).succeed()?;
     Ok(())
@@ -168,7 +168,7 @@ fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn
     let file = ConfigSource::Text(with_ha3("192.168.56.23"));
     let scene = Scene::of(scene::post(sandbox).nodes(3).config(file))?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("the views of ha3", PATIENCE, || {
+    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     scene.node("ha3")?.power_off()?;
@@ -185,7 +185,7 @@ fn a_dead_node_does_not_prevent_its_removal(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     // Now neither the running nor the new file has ha3, but it is still a member.
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
-    Ok(scene.lab.wait_for("a healthy status", PATIENCE, || {
+    Ok(scene.lab.wait_for("a healthy status", WAIT_TIMEOUT, || {
         ha1.command().arg("status").succeed().is_ok()
     })?)
 }

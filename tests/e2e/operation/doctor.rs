@@ -13,7 +13,7 @@ use crate::election::wall_clock;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, VIP, has_vip, is_ready};
+use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
@@ -81,7 +81,9 @@ fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
 fn start_ha2(lab: &Lab) -> Outcome {
     let ha2 = lab.node("ha2")?;
     ha2.start()?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?;
     Ok(())
 }
 
@@ -115,7 +117,7 @@ fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: San
     );
 
     ha1.start()?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         has_vip(ha1.machine()) && is_ready(ha1)
     })?;
     for node in lab.nodes() {
@@ -193,7 +195,9 @@ fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
             .args(["run", "--node", "ha2", "--config"])
             .arg(ha2.config());
     })?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?;
     assert_finds(
         &lab,
         1,
@@ -218,7 +222,9 @@ fn a_clock_that_is_wrong_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
             .args(["run", "--node", "ha2", "--config"])
             .arg(ha2.config());
     })?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?;
     assert_finds(
         &lab,
         1,
@@ -311,7 +317,7 @@ fn a_closed_port_is_named_by_doctor_with_a_command_that_opens_it(sandbox: Sandbo
             .args(["-c", command])
             .succeed()?;
     }
-    client.within(|| TcpStream::connect_timeout(&address, PATIENCE))?;
+    client.within(|| TcpStream::connect_timeout(&address, WAIT_TIMEOUT))?;
     drop(server);
     assert_eq!(doctor(ha1)?.0, Some(0));
     Ok(())
@@ -354,6 +360,8 @@ fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
             .args(["run", "--node", "ha1", "--config"])
             .arg(ha2.config());
     })?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?;
     assert_finds(&lab, 1, "error", "has the same name as `ha1`")
 }

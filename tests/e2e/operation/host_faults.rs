@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, Scene, has_vip, is_ready};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written),
@@ -36,10 +36,12 @@ fn crash_and_take_port<T: Send>(
     kill_process(launcher, Signal::STOP)?;
     kill_process(daemon, Signal::KILL)?;
     let mut other_program = None;
-    scene.lab.wait_for("the port to be free", PATIENCE, || {
-        other_program = ha1.machine().namespace().within(bind).ok();
-        other_program.is_some()
-    })?;
+    scene
+        .lab
+        .wait_for("the port to be free", WAIT_TIMEOUT, || {
+            other_program = ha1.machine().namespace().within(bind).ok();
+            other_program.is_some()
+        })?;
     kill_process(launcher, Signal::CONT)?;
     Ok(other_program)
 }
@@ -61,9 +63,11 @@ fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
     ha1.command().arg("reload").succeed()?;
     let daemon = ha1.daemon()?;
     drop(other_program);
-    scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
-        is_ready(ha1) && has_vip(ha1.machine())
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+            is_ready(ha1) && has_vip(ha1.machine())
+        })?;
     assert!(
         !ha1.status()?["problems"]
             .to_string()
@@ -77,11 +81,11 @@ fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: San
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
-    scene.lab.wait_for("the error", PATIENCE, || {
+    scene.lab.wait_for("the error", WAIT_TIMEOUT, || {
         ha1.log_text().contains("sport = :7780")
     })?;
     drop(other_program);
-    scene.lab.wait_for("another daemon", PATIENCE, || {
+    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
         is_ready(ha1) && has_vip(ha1.machine())
     })?;
     Ok(scene.await_home()?)
@@ -91,10 +95,10 @@ fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) ->
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
-    scene.lab.wait_for("another daemon", PATIENCE, || {
+    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
         is_ready(ha1) && has_vip(ha1.machine())
     })?;
-    scene.lab.wait_for("a warning", PATIENCE, || {
+    scene.lab.wait_for("a warning", WAIT_TIMEOUT, || {
         ha1.log_text().contains("port 7781 of 127.0.0.1 is in use")
     })?;
     Ok(scene.await_home()?)
@@ -121,18 +125,18 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
                 .stdout(copy)
                 .stderr(log);
         })?;
-        lab.wait_for(&format!("the start with {name}"), PATIENCE, || {
+        lab.wait_for(&format!("the start with {name}"), WAIT_TIMEOUT, || {
             is_ready(ha1)
         })?;
         let daemon = ha1.daemon()?;
         ha1.crash()?;
-        lab.wait_for(&format!("another daemon with {name}"), PATIENCE, || {
+        lab.wait_for(&format!("another daemon with {name}"), WAIT_TIMEOUT, || {
             ha1.daemon().is_ok_and(|other| other != daemon)
                 && is_ready(ha1)
                 && has_vip(ha1.machine())
         })?;
         ha1.terminate()?;
-        assert!(ha1.wait_exit(PATIENCE)?.success(), "{name}");
+        assert!(ha1.wait_exit(WAIT_TIMEOUT)?.success(), "{name}");
     }
     Ok(())
 }
@@ -173,12 +177,12 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
     let mut yields = 50;
     scene
         .lab
-        .wait_for("an abandoned request to arrive", PATIENCE, || {
+        .wait_for("an abandoned request to arrive", WAIT_TIMEOUT, || {
             yields = (yields * 2).min(1_000_000);
             abandon(requests[0].0, ready, yields).is_ok()
                 && ha1.log_text().contains("operator.said")
         })?;
-    scene.lab.wait_for("a command to work", PATIENCE, || {
+    scene.lab.wait_for("a command to work", WAIT_TIMEOUT, || {
         ha1.command()
             .args(["ready", "myweb/web1"])
             .succeed()

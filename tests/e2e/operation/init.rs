@@ -11,7 +11,7 @@ use chinthe_privileged::launcher::privileges::User;
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, has_vip};
+use crate::support::scene::{self, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_same_command_on_each_node_gives_a_cluster_with_one_secret),
@@ -78,7 +78,7 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
         node.start()?;
     }
     let is_healthy = |node: &Node| node.command().arg("status").succeed().is_ok();
-    lab.wait_for("the admin socket", PATIENCE, || scene::is_ready(ha1))?;
+    lab.wait_for("the admin socket", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
     let socket = fs::metadata(ha1.machine().run_directory().join("admin.sock"))?;
     assert_ne!(Some(socket.uid()), nobody);
     let runs_as_nobody = User::find(None)?.name() == Some("nobody");
@@ -86,14 +86,16 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
         !runs_as_nobody || printed.contains("useradd --system"),
         "{printed}"
     );
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         has_vip(ha1.machine()) && is_healthy(ha1) && is_healthy(ha2)
     })?;
     // A new daemon finds the interface, too, although the VIP is on it now.
     ha1.command().arg("upgrade").succeed()?;
     assert_eq!(ha1.status()?["vips"][0]["interface"], "eth1");
     ha1.power_off()?;
-    Ok(lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?)
+    Ok(lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?)
 }
 
 fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome {
@@ -171,7 +173,11 @@ fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sa
     };
     let (_first, second) = (listen(8080)?, listen(8443)?);
     ha1.start()?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha1.machine())
+    })?;
     drop(second);
-    Ok(lab.wait_for("ha1 to give it up", PATIENCE, || !has_vip(ha1.machine()))?)
+    Ok(lab.wait_for("ha1 to give it up", WAIT_TIMEOUT, || {
+        !has_vip(ha1.machine())
+    })?)
 }

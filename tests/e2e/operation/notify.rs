@@ -14,7 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, term};
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop),
@@ -58,7 +58,7 @@ fn await_last_call(scene: &Scene, node: &str, line: &str) -> Outcome {
         || fs::read_to_string(&calls).is_ok_and(|calls| calls.lines().last() == Some(line));
     Ok(scene
         .lab
-        .wait_for(&format!("`{line}` on {node}"), PATIENCE, is_last)?)
+        .wait_for(&format!("`{line}` on {node}"), WAIT_TIMEOUT, is_last)?)
 }
 
 fn a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop(
@@ -111,7 +111,7 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
     // This thread ends when the new daemon is ready. The script keeps the old one from offering its
     // state.
     let is_starting = || thread_states(old).any(|state| state.contains("(upgrade)"));
-    scene.lab.wait_for("a new daemon", PATIENCE, || {
+    scene.lab.wait_for("a new daemon", WAIT_TIMEOUT, || {
         ha1.daemon().is_ok_and(|new| new != old) && !is_starting()
     })?;
     let new = ha1.daemon()?;
@@ -120,15 +120,17 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
     let is_stopped = || thread_states(new).all(|state| state.contains(") T "));
     scene
         .lab
-        .wait_for("the new daemon to stop", PATIENCE, is_stopped)?;
+        .wait_for("the new daemon to stop", WAIT_TIMEOUT, is_stopped)?;
     fs::write(file(ha1, "MASTER"), "")?;
     await_last_call(&scene, "ha1", "done")?;
     // Longer than any offer of the state lasts.
     answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
     kill_process(new, Signal::CONT)?;
-    scene.lab.wait_for("the old daemon to end", PATIENCE, || {
-        test_kill_process(old).is_err()
-    })?;
+    scene
+        .lab
+        .wait_for("the old daemon to end", WAIT_TIMEOUT, || {
+            test_kill_process(old).is_err()
+        })?;
     answers(&scene, began, 1)?;
     assert_eq!((ha1.daemon()?, term(ha1)?), (new, first_term));
     Ok(())
@@ -198,7 +200,7 @@ fn only_the_command_that_has_failed_is_repeated_until_it_succeeds(sandbox: Sandb
     };
     scene
         .lab
-        .wait_for("two repetitions", PATIENCE, || count("master") >= 3)?;
+        .wait_for("two repetitions", WAIT_TIMEOUT, || count("master") >= 3)?;
     await_problem(
         &scene.lab,
         "ha2",
@@ -227,9 +229,11 @@ fn the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path
         fs::read_to_string(file(ha1, "calls"))
             .is_ok_and(|calls| calls.contains("MASTER path_failed"))
     };
-    Ok(scene
-        .lab
-        .wait_for("the command for the failed path", PATIENCE, has_repeated)?)
+    Ok(scene.lab.wait_for(
+        "the command for the failed path",
+        WAIT_TIMEOUT,
+        has_repeated,
+    )?)
 }
 
 fn a_node_that_starts_as_no_candidate_reports_fault(sandbox: Sandbox) -> Outcome {
@@ -239,14 +243,14 @@ fn a_node_that_starts_as_no_candidate_reports_fault(sandbox: Sandbox) -> Outcome
     await_last_call(&scene, "ha2", "FAULT drain")?;
     scene
         .lab
-        .wait_for("ha1 to have the override", PATIENCE, || {
+        .wait_for("ha1 to have the override", WAIT_TIMEOUT, || {
             scene
                 .node("ha1")
                 .and_then(Node::status)
                 .is_ok_and(|status| status["overrides"].is_array())
         })?;
     ha2.terminate()?;
-    ha2.wait_exit(PATIENCE)?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
     fs::write(file(ha2, "calls"), "")?;
     ha2.start()?;
     await_last_call(&scene, "ha2", "FAULT drain")

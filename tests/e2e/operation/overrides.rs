@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -58,9 +58,11 @@ fn admin_metric(node: &Node, web: &str, state: &str) -> Result<Option<f64>, LabE
 /// Waits for so many answers to requests after `since`. Returns the number per backend.
 fn answers(scene: &Scene, since: Instant) -> Result<[u64; 2], LabError> {
     const ENOUGH: u64 = 50;
-    scene.lab.wait_for("the client's answers", PATIENCE, || {
-        scene.client.tally(since).answered() >= ENOUGH
-    })?;
+    scene
+        .lab
+        .wait_for("the client's answers", WAIT_TIMEOUT, || {
+            scene.client.tally(since).answered() >= ENOUGH
+        })?;
     let tally = scene.client.tally(since);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(["web1", "web2"].map(|web| tally.answers.get(web).copied().unwrap_or_default()))
@@ -71,7 +73,7 @@ fn open_connections(lab: &Lab) -> Result<Vec<TcpStream>, Box<dyn Error>> {
     const MANY: usize = 8;
     let open = || {
         let mut stream = TcpStream::connect(TARGET)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n")?;
         Ok(stream)
     };
@@ -93,16 +95,18 @@ fn finish(mut stream: TcpStream) -> Result<String, Box<dyn Error>> {
 fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("both backends to be up", PATIENCE, || {
-        ["web1", "web2"]
-            .into_iter()
-            .all(|web| shows(ha1, web, "ready", "up"))
-    })?;
+    scene
+        .lab
+        .wait_for("both backends to be up", WAIT_TIMEOUT, || {
+            ["web1", "web2"]
+                .into_iter()
+                .all(|web| shows(ha1, web, "ready", "up"))
+        })?;
     let accepted = scene.lab.web("web1")?.accepted();
     let open = open_connections(&scene.lab)?;
     scene
         .lab
-        .wait_for("web1 to have some of them", PATIENCE, || {
+        .wait_for("web1 to have some of them", WAIT_TIMEOUT, || {
             scene
                 .lab
                 .web("web1")
@@ -160,7 +164,7 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
             .filter(|p| p.opens() && p.from == address && p.port == 80)
             .count()
     };
-    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         shows(ha2, "web1", "ready", "up")
     })?;
 
@@ -169,7 +173,7 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
     let mut seen = 0;
     scene
         .lab
-        .wait_for("probes of a drained backend", PATIENCE, || {
+        .wait_for("probes of a drained backend", WAIT_TIMEOUT, || {
             seen += probes(web1);
             seen >= 3
         })?;
@@ -179,11 +183,11 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
     // A check that had already started.
     scene
         .lab
-        .wait_for("probes of web2", PATIENCE, || probes(web2) > 0)?;
+        .wait_for("probes of web2", WAIT_TIMEOUT, || probes(web2) > 0)?;
     probes(web1);
     let mut paused = 0;
     let mut others = 0;
-    scene.lab.wait_for("probes of web2", PATIENCE, || {
+    scene.lab.wait_for("probes of web2", WAIT_TIMEOUT, || {
         paused += probes(web1);
         others += probes(web2);
         others >= 10
@@ -199,13 +203,13 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     let config = POST.replace("interval = \"2s\"", "interval = \"10m\"");
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "up")
     })?;
     assert_eq!(well(ha1, &["maint", "*/web1"])?, "*/web1: maint\n");
     assert!(shows(ha1, "web1", "maint", "unknown"));
     well(ha1, &["ready", "*/web1"])?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "up")
     })?;
     let log = ha1.log_text();
@@ -220,7 +224,7 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     well(ha1, &["maint", "myweb/web1"])?;
     scene.lab.web("web1")?.stop()?;
     well(ha1, &["ready", "myweb/web1"])?;
-    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "down")
     })?;
     Ok(())
@@ -234,7 +238,7 @@ fn an_override_ends_after_its_time(sandbox: Sandbox) -> Outcome {
         said.starts_with("myweb/web1: drain until 20") && said.ends_with("Z\n"),
         "{said}"
     );
-    scene.lab.wait_for("it to run out", PATIENCE, || {
+    scene.lab.wait_for("it to run out", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "up")
     })?;
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
@@ -289,7 +293,7 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
     assert_eq!(status["members"][0]["admin"], "drain", "{status}");
     scene
         .lab
-        .wait_for("the other node to show it, too", PATIENCE, || {
+        .wait_for("the other node to show it, too", WAIT_TIMEOUT, || {
             let status = scene.node("ha2").and_then(Node::status);
             status.is_ok_and(|status| status["members"][0]["admin"] == "drain")
         })?;
@@ -325,7 +329,7 @@ const URL: &str = "http://127.0.0.1:7781";
 fn changes_over_tcp_need_the_token(sandbox: Sandbox) -> Outcome {
     let lab = with_token(sandbox, 0o600)?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the node to be ready", PATIENCE, || is_ready(ha1))?;
+    lab.wait_for("the node to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let right = ha1.config().with_extension("token");
     let wrong = ha1.config().with_extension("wrong");
     fs::write(&wrong, format!("{TOKEN}x"))?;
@@ -366,8 +370,8 @@ fn changes_over_tcp_need_the_token(sandbox: Sandbox) -> Outcome {
 fn a_token_that_others_can_read_stops_the_start(sandbox: Sandbox) -> Outcome {
     let lab = with_token(sandbox, 0o644)?;
     let ha1 = lab.node("ha1")?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2));
-    lab.wait_for("its last words", PATIENCE, || {
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(2));
+    lab.wait_for("its last words", WAIT_TIMEOUT, || {
         ha1.log_text().contains("hint: run `chmod 640` on it")
     })?;
     Ok(())

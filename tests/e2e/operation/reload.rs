@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term, with};
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
@@ -56,9 +56,11 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
             let done = reloads(ha1, "success")?;
             fs::write(ha1.config(), text)?;
             ha1.reload()?;
-            scene.lab.wait_for("the signal's reload", PATIENCE, || {
-                reloads(ha1, "success").is_ok_and(|now| now > done)
-            })?;
+            scene
+                .lab
+                .wait_for("the signal's reload", WAIT_TIMEOUT, || {
+                    reloads(ha1, "success").is_ok_and(|now| now > done)
+                })?;
         } else {
             change(ha1, text)?;
         }
@@ -75,11 +77,11 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
         after < before + 30.0,
         "{before} descriptors before, {after} after"
     );
-    scene
-        .lab
-        .wait_for("the log to have the last signal's reload", PATIENCE, || {
-            ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10
-        })?;
+    scene.lab.wait_for(
+        "the log to have the last signal's reload",
+        WAIT_TIMEOUT,
+        || ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10,
+    )?;
     let log = ha1.log_text();
     assert!(
         !log.contains("vip.released") && !log.contains("node.not_ready"),
@@ -115,7 +117,7 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 92);
     scene
         .lab
-        .wait_for("ha2 to see what ha1 runs by", PATIENCE, || {
+        .wait_for("ha2 to see what ha1 runs by", WAIT_TIMEOUT, || {
             ha2.status()
                 .is_ok_and(|status| status["members"].to_string().contains(&now))
         })?;
@@ -124,7 +126,7 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     change(ha2, &with(&file(ha2)?, "ha1 = 101", "ha1 = 90"))?;
     scene
         .lab
-        .wait_for("ha1 to know what ha2 sees", PATIENCE, || {
+        .wait_for("ha1 to know what ha2 sees", WAIT_TIMEOUT, || {
             backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
         })?;
     scene.moves_to("ha1", |lab| {
@@ -170,7 +172,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     );
     scene
         .lab
-        .wait_for("web2 to be up", PATIENCE, || shows(ha1, "web2", "up"))?;
+        .wait_for("web2 to be up", WAIT_TIMEOUT, || shows(ha1, "web2", "up"))?;
     let [web1, web2] = answers(&scene, Instant::now(), 50)?;
     assert!(web1.abs_diff(web2) <= 2, "{web1} and {web2}");
 
@@ -193,11 +195,13 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
         said.contains("myweb/web1: address, myweb/web2: address, myweb/web1: weight"),
         "{said}"
     );
-    scene.lab.wait_for("both to be up again", PATIENCE, || {
-        ["web1", "web2"]
-            .into_iter()
-            .all(|web| shows(ha1, web, "up"))
-    })?;
+    scene
+        .lab
+        .wait_for("both to be up again", WAIT_TIMEOUT, || {
+            ["web1", "web2"]
+                .into_iter()
+                .all(|web| shows(ha1, web, "up"))
+        })?;
     // web2 now has the address of web1.
     let [web1, web2] = answers(&scene, Instant::now(), 20)?;
     assert!(web1 > 0 && web2 == 0, "{web1} and {web2}");
@@ -212,7 +216,7 @@ fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> O
     let space = scene.lab.machine("client")?.namespace();
     let open = || {
         let mut stream = TcpStream::connect(TARGET)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n")?;
         Ok::<_, std::io::Error>(stream)
     };
@@ -221,7 +225,7 @@ fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> O
         .collect::<Result<_, _>>()?;
     scene
         .lab
-        .wait_for("web2 to have some of them", PATIENCE, || {
+        .wait_for("web2 to have some of them", WAIT_TIMEOUT, || {
             backend(ha1, "web2")
                 .is_ok_and(|backend| backend["connections_active"].as_u64() >= Some(2))
         })?;
@@ -274,7 +278,7 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
         "{said}"
     );
     assert!(said.contains("\nhint: did you mean `name`?"), "{said}");
-    scene.lab.wait_for("the log to have it", PATIENCE, || {
+    scene.lab.wait_for("the log to have it", WAIT_TIMEOUT, || {
         ha1.log_text().contains("config.reload_failed error=")
     })?;
     assert_eq!(reloads(ha1, "failure")?, Some(1.0));
@@ -376,7 +380,7 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
     ha1.command().args(["ready", "myweb/web2"]).succeed()?;
     scene
         .lab
-        .wait_for("web2 to be up by a new probe", PATIENCE, || {
+        .wait_for("web2 to be up by a new probe", WAIT_TIMEOUT, || {
             is("web2", "ready", "up")
         })?;
     let [web1, web2] = answers(&scene, Instant::now(), 30)?;
@@ -395,7 +399,7 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let up = |check: &str| ha1.metric(&format!("chinthe_check_up{{check=\"{check}\"}}"));
-    scene.lab.wait_for("the old check", PATIENCE, || {
+    scene.lab.wait_for("the old check", WAIT_TIMEOUT, || {
         up("old").is_ok_and(|up| up == Some(1.0))
     })?;
     let other = with(
@@ -415,7 +419,7 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
     );
     assert_eq!(up("old")?, None);
     // 103 - 10 is less than 102, the priority of the other node.
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     assert_eq!(up("new")?, Some(0.0));
     change(ha1, &original)?;
     scene.await_home()?;
@@ -459,17 +463,17 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
             && said.contains("\nalso reloaded: ha2 "),
         "{said}"
     );
-    scene.lab.wait_for("ha2 to follow", PATIENCE, || {
+    scene.lab.wait_for("ha2 to follow", WAIT_TIMEOUT, || {
         reloads(ha2, "success").is_ok_and(|n| n == Some(1.0))
     })?;
     scene
         .lab
-        .wait_for("ha2 to show the same file", PATIENCE, || {
+        .wait_for("ha2 to show the same file", WAIT_TIMEOUT, || {
             digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
         })?;
     scene
         .lab
-        .wait_for("ha2 to log the origin of the reload", PATIENCE, || {
+        .wait_for("ha2 to log the origin of the reload", WAIT_TIMEOUT, || {
             ha2.log_text().contains("by=\"operator on ha1\"")
         })?;
 
@@ -477,7 +481,7 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     fs::write(ha1.config(), &original)?;
     fs::write(ha2.config(), &original)?;
     assert_eq!(cluster(ha2)?.0, Some(0));
-    scene.lab.wait_for("ha1 to follow", PATIENCE, || {
+    scene.lab.wait_for("ha1 to follow", WAIT_TIMEOUT, || {
         digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
     })?;
     answers(&scene, began, 50)?;
@@ -500,7 +504,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     let space = scene.lab.machine("client")?.namespace();
     let ask = |port: u16| -> Result<String, std::io::Error> {
         let mut stream = space.within(|| TcpStream::connect((scene::VIP, port)))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
@@ -525,7 +529,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: service second added (config "),
         "{said}"
     );
-    scene.lab.wait_for("the second service", PATIENCE, || {
+    scene.lab.wait_for("the second service", WAIT_TIMEOUT, || {
         ask(8080).is_ok_and(|who| who == "web1")
     })?;
     let counted = |service: &str| {
@@ -546,12 +550,14 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: second: listen (config "),
         "{said}"
     );
-    scene.lab.wait_for("the new port", PATIENCE, || {
+    scene.lab.wait_for("the new port", WAIT_TIMEOUT, || {
         ask(8081).is_ok_and(|who| who == "web1")
     })?;
     scene
         .lab
-        .wait_for("the old port to be closed", PATIENCE, || ask(8080).is_err())?;
+        .wait_for("the old port to be closed", WAIT_TIMEOUT, || {
+            ask(8080).is_err()
+        })?;
 
     let disabled = with(
         &elsewhere,
@@ -565,7 +571,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     );
     scene
         .lab
-        .wait_for("the disabled service to be closed", PATIENCE, || {
+        .wait_for("the disabled service to be closed", WAIT_TIMEOUT, || {
             ask(8081).is_err()
         })?;
     let services = &ha1.status()?["services"];
@@ -576,9 +582,11 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     assert_eq!(services[1]["enabled"], false);
     assert_eq!(counted("second")?, None);
     change(ha1, &elsewhere)?;
-    scene.lab.wait_for("the enabled service", PATIENCE, || {
-        ask(8081).is_ok_and(|who| who == "web1")
-    })?;
+    scene
+        .lab
+        .wait_for("the enabled service", WAIT_TIMEOUT, || {
+            ask(8081).is_ok_and(|who| who == "web1")
+        })?;
 
     // If another program uses the port, the reload is refused and no listener changes.
     let theirs = scene
@@ -603,7 +611,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     );
     scene
         .lab
-        .wait_for("its port to be closed", PATIENCE, || ask(8081).is_err())?;
+        .wait_for("its port to be closed", WAIT_TIMEOUT, || ask(8081).is_err())?;
     assert_eq!(counted("second")?, None);
     let [web1, web2] = answers(&scene, began, 100)?;
     assert!(web1 > 0 && web2 > 0);

@@ -10,7 +10,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, file, ready, reload, term, with};
-use crate::support::scene::{self, PATIENCE, Scene, has_address};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
@@ -74,14 +74,14 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
         // The list of the latest 1000 events grows until it is full.
         scene
             .lab
-            .wait_for("a full list of events", PATIENCE * 9, || {
+            .wait_for("a full list of events", WAIT_TIMEOUT * 9, || {
                 (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
                 scene::sum(ha1, "chinthe_config_reloads_total", &[])
                     .is_ok_and(|count| count >= 1000.0)
             })?;
         scene
             .lab
-            .wait_for("the last of these reloads", PATIENCE, || {
+            .wait_for("the last of these reloads", WAIT_TIMEOUT, || {
                 change(ha1, &original).is_ok()
             })?;
     }
@@ -94,13 +94,15 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
         change(ha2, &larger)?;
         scene
             .lab
-            .wait_for("ha1 to hold the new VIP", PATIENCE, || {
+            .wait_for("ha1 to hold the new VIP", WAIT_TIMEOUT, || {
                 has_address(ha1.machine(), SECOND)
             })?;
         let client = scene.lab.client(scene::requests_to((SECOND, 81)))?;
-        scene.lab.wait_for("an answer through it", PATIENCE, || {
-            client.first_answer().is_some()
-        })?;
+        scene
+            .lab
+            .wait_for("an answer through it", WAIT_TIMEOUT, || {
+                client.first_answer().is_some()
+            })?;
         drop(client);
         change(ha2, &original)?;
         change(ha1, &original)?;
@@ -119,7 +121,7 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     // Requests in flight have descriptors, too.
     scene
         .lab
-        .wait_for("no more descriptors than before", PATIENCE, || {
+        .wait_for("no more descriptors than before", WAIT_TIMEOUT, || {
             after = resources(ha1);
             after[1] <= before[1] + 2.0
         })?;
@@ -144,7 +146,7 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     change(ha1, &config)?;
     scene
         .lab
-        .wait_for("the first address", PATIENCE, || has(SECOND))?;
+        .wait_for("the first address", WAIT_TIMEOUT, || has(SECOND))?;
     let config = with(
         &config,
         &format!("'{SECOND}']"),
@@ -153,7 +155,7 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     change(ha1, &config)?;
     scene
         .lab
-        .wait_for("the other address", PATIENCE, || has(THIRD))?;
+        .wait_for("the other address", WAIT_TIMEOUT, || has(THIRD))?;
     assert!(!has(SECOND));
 
     let config = with(&config, "'eth1'", "'eth2'");
@@ -177,7 +179,7 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     };
     scene
         .lab
-        .wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
+        .wait_for("the other interface", WAIT_TIMEOUT, || is_on("eth2"))?;
     assert!(!is_on("eth1"));
     answers(&scene, began, 50)?;
     Ok(())
@@ -196,7 +198,7 @@ fn an_address_changes_its_vip_after_its_old_holder_has_reloaded(sandbox: Sandbox
     let before = with_second_vip(&file(ha1)?) + &third_vip;
     change(ha1, &before)?;
     change(ha2, &before)?;
-    lab.wait_for("both holders", PATIENCE, || {
+    lab.wait_for("both holders", WAIT_TIMEOUT, || {
         has(ha1, SECOND) && has(ha2, THIRD)
     })?;
 

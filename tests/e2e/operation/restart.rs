@@ -8,7 +8,7 @@ use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_vip};
+use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note),
@@ -31,11 +31,13 @@ const STOP: Duration = Duration::from_secs(2);
 /// Waits until daemon and guard of `node` have ended.
 fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
     let node = scene.node(node)?;
-    node.wait_exit(PATIENCE)?;
+    node.wait_exit(WAIT_TIMEOUT)?;
     // The log ends when both processes have closed it.
-    scene.lab.wait_for("daemon and guard to end", PATIENCE, || {
-        node.log_text().ends_with("--- ended\n")
-    })
+    scene
+        .lab
+        .wait_for("daemon and guard to end", WAIT_TIMEOUT, || {
+            node.log_text().ends_with("--- ended\n")
+        })
 }
 
 /// Its growth would stall all threads of the daemon during a burst of clients.
@@ -82,7 +84,7 @@ fn a_start_removes_the_address_of_a_killed_daemon(sandbox: Sandbox) -> Outcome {
     ha1.start()?;
     scene.lab.wait_for(
         "the new guard to remove it, or its lease to end",
-        PATIENCE,
+        WAIT_TIMEOUT,
         || !has_vip(ha1.machine()),
     )?;
     // On a very busy machine, the lease may already have expired.
@@ -103,7 +105,7 @@ fn after_a_kill_of_daemon_and_guard_the_address_expires(sandbox: Sandbox) -> Out
     assert!(has_vip(ha1.machine()));
     scene
         .lab
-        .wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+        .wait_for("the lease to end", WAIT_TIMEOUT, || !has_vip(ha1.machine()))?;
     let lasted = killed.elapsed();
     eprintln!("the lease ended after {lasted:?}");
     assert!(lasted < scene::LEASE, "{lasted:?}");
@@ -124,7 +126,7 @@ fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
     let until = Instant::now() + Duration::from_secs(20);
     scene.lab.wait_for(
         "twenty seconds to pass, or the VIP to move",
-        PATIENCE + PATIENCE,
+        WAIT_TIMEOUT + WAIT_TIMEOUT,
         || Instant::now() >= until || scene.arp_monitor.holder().as_deref() == Some("ha1"),
     )?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
@@ -142,14 +144,14 @@ fn a_late_daemon_keeps_the_vip_and_the_status_has_a_note(sandbox: Sandbox) -> Ou
     let late = Duration::from_millis(900);
     scene
         .lab
-        .wait_for("its kernel to answer for 0.9 s", PATIENCE, || {
+        .wait_for("its kernel to answer for 0.9 s", WAIT_TIMEOUT, || {
             scene
                 .arp_monitor
                 .last_answer("ha1")
                 .is_some_and(|at| at > began + late)
         })?;
     ha1.cont()?;
-    scene.lab.wait_for("the note", PATIENCE, || {
+    scene.lab.wait_for("the note", WAIT_TIMEOUT, || {
         ha1.command()
             .arg("status")
             .succeed()
@@ -173,7 +175,9 @@ fn a_frozen_node_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
     scene.moves_within(scene::HANG, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     scene
         .lab
-        .wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
+        .wait_for("its lease to run out", WAIT_TIMEOUT, || {
+            !has_vip(ha1.machine())
+        })?;
     scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
@@ -184,13 +188,13 @@ fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
     // Without the usual client, so that there are no open connections.
     let lab = scene::post(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(scene::VIP)?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
     })?;
     for node in lab.nodes() {
         let asked = Instant::now();
         node.terminate()?;
-        assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
+        assert_eq!(node.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
         assert!(
             asked.elapsed() < STOP,
             "{} took {:?}",
@@ -216,7 +220,7 @@ fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
         .within(|| TcpStream::connect((scene::VIP, 80)))?;
     let asked = Instant::now();
     ha1.terminate()?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     assert!(asked.elapsed() < STOP, "ha1 took {:?}", asked.elapsed());
     Ok(())
 }
@@ -234,13 +238,13 @@ fn a_second_sigterm_ends_it_at_once(sandbox: Sandbox) -> Outcome {
     let open = "chinthe_service_connections_active{service=\"myweb\"}";
     scene
         .lab
-        .wait_for("the connection to be counted", PATIENCE, || {
+        .wait_for("the connection to be counted", WAIT_TIMEOUT, || {
             ha1.metric(open)
                 .is_ok_and(|value| value.is_some_and(|value| value >= 1.0))
         })?;
     let daemon = ha1.daemon()?;
     ha1.terminate()?;
-    scene.lab.wait_for("the VIP to move", PATIENCE, || {
+    scene.lab.wait_for("the VIP to move", WAIT_TIMEOUT, || {
         scene.arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     assert!(
@@ -249,7 +253,7 @@ fn a_second_sigterm_ends_it_at_once(sandbox: Sandbox) -> Outcome {
     );
     let asked = Instant::now();
     kill_process(ha1.launcher()?, Signal::TERM)?;
-    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     assert!(
         asked.elapsed() < Duration::from_secs(1),
         "{:?}",
@@ -286,12 +290,12 @@ fn a_node_that_has_just_started_succeeds_a_holder_that_dies(sandbox: Sandbox) ->
         let answers = || scene.arp_monitor.holder().as_deref() == Some("ha1");
         scene
             .lab
-            .wait_for("ha1 to hold the VIP", PATIENCE, answers)?;
+            .wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, answers)?;
         // Otherwise the time before both daemons started would count, too.
         let since = Instant::now();
         scene
             .lab
-            .wait_for("the client to be served", PATIENCE, || {
+            .wait_for("the client to be served", WAIT_TIMEOUT, || {
                 scene.client.answered_since(since)
             })?;
         // ha2 may still be waiting for the state of ha1, which no longer exists.

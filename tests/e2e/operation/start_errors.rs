@@ -13,7 +13,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, has_vip};
+use crate::support::scene::{self, POST, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_is_not_there),
@@ -55,9 +55,9 @@ fn assert_refused(
             .arg(ha1.config());
         arrange(command);
     })?;
-    let exit = ha1.wait_exit(PATIENCE)?;
+    let exit = ha1.wait_exit(WAIT_TIMEOUT)?;
     // The log ends when both daemon and guard have ended.
-    lab.wait_for("all its processes to end", PATIENCE, || {
+    lab.wait_for("all its processes to end", WAIT_TIMEOUT, || {
         ended(lab).is_ok_and(|now| now > ends)
     })?;
     let text = ha1.log_text();
@@ -202,7 +202,7 @@ fn an_address_that_has_not_arrived_yet(sandbox: Sandbox) -> Outcome {
     );
     ha1.machine().add_address(ha1.machine().address(), 24)?;
     ha1.start()?;
-    lab.wait_for("the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    lab.wait_for("the VIP", WAIT_TIMEOUT, || has_vip(ha1.machine()))?;
     Ok(())
 }
 
@@ -223,7 +223,7 @@ fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -
         "node.started node=\"ha1\" version=\"{}\" cluster=\"myweb\" address=\"{address}\"",
         env!("CARGO_PKG_VERSION")
     );
-    lab.wait_for("ha1 to start with its own address", PATIENCE, || {
+    lab.wait_for("ha1 to start with its own address", WAIT_TIMEOUT, || {
         ha1.log_text().contains(&started)
     })?;
     Ok(())
@@ -262,7 +262,7 @@ fn a_port_in_use(sandbox: Sandbox) -> Outcome {
     // With free ports the daemon starts.
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
-    lab.wait_for("an answer", PATIENCE, || ha1.status().is_ok())?;
+    lab.wait_for("an answer", WAIT_TIMEOUT, || ha1.status().is_ok())?;
     Ok(())
 }
 
@@ -283,7 +283,9 @@ fn a_second_daemon_on_one_machine(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha1.machine())
+    })?;
     let said = ha1
         .command()
         .args(["run", "--node", "ha1", "--config"])

@@ -10,7 +10,7 @@ use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE};
+use crate::support::scene::{self, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any
@@ -25,7 +25,7 @@ command = ["sh", "-c", "echo \"[$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID]\"; ex
 /// Reads reports until one has all these parts.
 fn await_report(socket: &UnixDatagram, parts: &[&str]) -> Outcome {
     let mut bytes = [0; 4096];
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let length = socket.recv(&mut bytes)?;
         let report = String::from_utf8_lossy(&bytes[..length]);
@@ -48,7 +48,7 @@ fn the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any(
     let path = "/run/notify";
     let socket = UnixDatagram::bind(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     ha1.start_with(|command| {
         command.envs([
             ("NOTIFY_SOCKET", path),
@@ -66,7 +66,7 @@ fn the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any(
     )?;
     lab.wait_for(
         "the check's output and the hint in the log",
-        PATIENCE,
+        WAIT_TIMEOUT,
         || {
             let log = ha1.log_text();
             log.lines().any(|line| {
@@ -78,10 +78,10 @@ fn the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any(
     // The control loop stands still with its launcher; all other threads of the daemon continue.
     kill_process(ha1.launcher()?, Signal::STOP)?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-    lab.wait_for("the end of the reports", PATIENCE, || {
+    lab.wait_for("the end of the reports", WAIT_TIMEOUT, || {
         socket.recv(&mut [0; 4096]).is_err()
     })?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     kill_process(ha1.launcher()?, Signal::CONT)?;
     await_report(&socket, &["WATCHDOG=1\n"])?;
 

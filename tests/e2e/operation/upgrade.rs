@@ -17,7 +17,7 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term, with};
-use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, CHINTHE, FAILOVER, POST, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -128,7 +128,7 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
     let open = || scene::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
     scene
         .lab
-        .wait_for("the old connections to be counted", PATIENCE, || {
+        .wait_for("the old connections to be counted", WAIT_TIMEOUT, || {
             open() >= 5.0 * sessions.len() as f64
         })?;
     assert_untouched(&scene, began, term)?;
@@ -137,12 +137,14 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
             scope.spawn(|| assert_all_survive(sessions));
         }
     });
-    scene.lab.wait_for("the old daemons to end", PATIENCE, || {
-        old.iter().copied().all(has_ended)
-    })?;
     scene
         .lab
-        .wait_for("a status without problems", PATIENCE, || {
+        .wait_for("the old daemons to end", WAIT_TIMEOUT, || {
+            old.iter().copied().all(has_ended)
+        })?;
+    scene
+        .lab
+        .wait_for("a status without problems", WAIT_TIMEOUT, || {
             run(ha1, &["status"]).is_ok()
         })?;
     scene.moves_to("ha2", |_| ha1.kill9_daemon())?;
@@ -258,7 +260,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     );
     scene
         .lab
-        .wait_for("the old admin address to close", PATIENCE, || {
+        .wait_for("the old admin address to close", WAIT_TIMEOUT, || {
             !reaches_admin()
         })?;
     assert!(
@@ -270,7 +272,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
         .machine()
         .namespace()
         .within(|| UdpSocket::bind("127.0.0.1:5353"))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.send_to(b"query", "127.0.0.1:53")?;
     assert_eq!(socket.recv(&mut [0; 16])?, 5);
     assert_untouched(&scene, began, term)?;
@@ -308,7 +310,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));
     scene
         .lab
-        .wait_for("only the old daemon to be left", PATIENCE, || {
+        .wait_for("only the old daemon to be left", WAIT_TIMEOUT, || {
             ha1.daemon().ok() == Some(daemon)
         })?;
 
@@ -324,7 +326,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     };
     scene
         .lab
-        .wait_for("all processes to be the new program", PATIENCE, || {
+        .wait_for("all processes to be the new program", WAIT_TIMEOUT, || {
             are_new() && has_ended(daemon)
         })?;
     assert_untouched(&scene, began, term)?;
@@ -337,7 +339,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     scene.await_home()?;
     upgrade(ha1)?;
     ha1.terminate()?;
-    assert!(ha1.wait_exit(PATIENCE)?.success());
+    assert!(ha1.wait_exit(WAIT_TIMEOUT)?.success());
     Ok(())
 }
 
@@ -362,7 +364,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
     let old = upgrade(ha2)?;
     scene
         .lab
-        .wait_for("the old daemon to end", PATIENCE, || has_ended(old))?;
+        .wait_for("the old daemon to end", WAIT_TIMEOUT, || has_ended(old))?;
     assert_all_survive(lasting);
     assert!(expiring.finish().survived < 10);
     scene.assert_one_answerer();
@@ -409,7 +411,7 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
         ha1.crash()?;
         scene
             .lab
-            .wait_for("another daemon to report the file", PATIENCE, || {
+            .wait_for("another daemon to report the file", WAIT_TIMEOUT, || {
                 ha1.daemon().is_ok_and(|other| other != daemon)
                     && run(ha1, &["status"])
                         .is_err_and(|text| text.contains("has refused") && text.contains(reason))
@@ -502,7 +504,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
     scene.await_home()?;
     // Each version hands over because of an override from the other one.
     run(ha2, &["drain", "--node", "ha1"])?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     run(ha1, &["ready", "--node", "ha1"])?;
     run(ha1, &["move", "vi_1", "ha1"])?;
     scene.await_home()?;
@@ -526,7 +528,7 @@ fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
         upgrade(ha1)?;
     }
     let mut later = String::new();
-    lab.wait_for("the events of both upgrades", PATIENCE, || {
+    lab.wait_for("the events of both upgrades", WAIT_TIMEOUT, || {
         later = run(ha1, &["events"]).unwrap_or_default();
         later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
     })?;

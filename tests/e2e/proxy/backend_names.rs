@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
@@ -114,7 +114,7 @@ fn await_answers(scene: &Scene, since: Instant, webs: &[&str]) -> Outcome {
     let mut began = Instant::now();
     scene
         .lab
-        .wait_for(&format!("answers of {webs:?}"), PATIENCE, || {
+        .wait_for(&format!("answers of {webs:?}"), WAIT_TIMEOUT, || {
             let tally = scene.client.tally(began);
             if tally
                 .answers
@@ -151,7 +151,7 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
 
     server.hang()?;
     let failed = "backend.lookup_failed service=\"myweb\" backend=\"web\" name=\"web.test:80\"";
-    scene.lab.wait_for("a failed lookup", PATIENCE, || {
+    scene.lab.wait_for("a failed lookup", WAIT_TIMEOUT, || {
         let is_shown = backend(ha1, "web").is_ok_and(|web| web["lookup_failure"].is_string());
         is_shown && ha1.log_text().contains(failed)
     })?;
@@ -162,7 +162,7 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     let is_down = |endpoint: &Value| {
         endpoint["address"] == "192.168.56.11:80" && endpoint["reason"] == "refused"
     };
-    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
         backend(ha1, "web").is_ok_and(|web| {
             web["health"] == "up"
                 && web["endpoints"]

@@ -12,7 +12,7 @@ use chinthe_lab::{
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend, sum};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, sum};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -41,7 +41,7 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
     let node = lab.node("ha2")?;
     node.start()?;
     let is = |health: &str| backend(node, "web1").is_ok_and(|backend| backend["health"] == health);
-    lab.wait_for("the first check", PATIENCE, || is("up"))?;
+    lab.wait_for("the first check", WAIT_TIMEOUT, || is("up"))?;
     let web = lab.machine("web1")?;
     let ha2 = lab.machine("ha2")?.address();
     let mut sniffer = Sniffer::at(web)?;
@@ -55,13 +55,13 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
 
     // Right after a check, so that none is running when the server stops.
     let mut seen = 0;
-    lab.wait_for("a probe", PATIENCE, || {
+    lab.wait_for("a probe", WAIT_TIMEOUT, || {
         seen = probes();
         seen > 0
     })?;
     lab.web("web1")?.stop()?;
     let mut failed = 0;
-    lab.wait_for("web1 to be down", PATIENCE, || {
+    lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
         failed += probes();
         is("down")
     })?;
@@ -71,7 +71,7 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
 
     lab.web("web1")?.start()?;
     let mut good = 0;
-    lab.wait_for("web1 to be up", PATIENCE, || {
+    lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         good += probes();
         is("up")
     })?;
@@ -105,19 +105,21 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
     scene.lab.web("web1")?.stop()?;
     // Its connections ended with it. New ones get another backend.
     let stopped = Instant::now();
-    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
         is(&scene, "ha1", "web1", "down")
     })?;
     let down = Instant::now();
     scene.lab.web("web1")?.start()?;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         is(&scene, "ha1", "web1", "up")
     })?;
     let back = Instant::now();
-    scene.lab.wait_for("web1 to answer clients", PATIENCE, || {
-        scene.client.tally(back).answers.contains_key("web1")
-            && scene.client.tally(stopped).answered() > 100
-    })?;
+    scene
+        .lab
+        .wait_for("web1 to answer clients", WAIT_TIMEOUT, || {
+            scene.client.tally(back).answers.contains_key("web1")
+                && scene.client.tally(stopped).answered() > 100
+        })?;
     scene.client.finish();
     let tally = scene.client.tally(stopped);
     assert_eq!(tally.failed(), 0, "{tally:?}");
@@ -153,17 +155,19 @@ fn no_request_fails_when_a_web_server_loses_its_cable(sandbox: Sandbox) -> Outco
     let mut scene = scene::start(sandbox)?;
     scene.lab.machine("web2")?.unplug()?;
     let unplugged = Instant::now();
-    scene.lab.wait_for("web2 to be down", PATIENCE, || {
+    scene.lab.wait_for("web2 to be down", WAIT_TIMEOUT, || {
         is(&scene, "ha1", "web2", "down")
     })?;
     scene.lab.machine("web2")?.plug()?;
-    scene.lab.wait_for("web2 to be up", PATIENCE, || {
+    scene.lab.wait_for("web2 to be up", WAIT_TIMEOUT, || {
         is(&scene, "ha1", "web2", "up")
     })?;
     let back = Instant::now();
-    scene.lab.wait_for("web2 to answer clients", PATIENCE, || {
-        scene.client.tally(back).answers.contains_key("web2")
-    })?;
+    scene
+        .lab
+        .wait_for("web2 to answer clients", WAIT_TIMEOUT, || {
+            scene.client.tally(back).answers.contains_key("web2")
+        })?;
     scene.client.finish();
     let tally = scene.client.tally(unplugged);
     assert_eq!(tally.failed(), 0, "{tally:?}");
@@ -180,7 +184,7 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
         for web in ["web1", "web2"] {
             scene
                 .lab
-                .wait_for("both backends to be down", PATIENCE, || {
+                .wait_for("both backends to be down", WAIT_TIMEOUT, || {
                     is(&scene, node, web, "down")
                 })?;
         }
@@ -189,7 +193,7 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
     let waiting = Instant::now();
     scene
         .lab
-        .wait_for("the end of the queue timeout", PATIENCE, || {
+        .wait_for("the end of the queue timeout", WAIT_TIMEOUT, || {
             scene
                 .client
                 .tally(waiting)
@@ -199,7 +203,7 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
     let down = Instant::now();
     scene
         .lab
-        .wait_for("clients to be turned away", PATIENCE, || {
+        .wait_for("clients to be turned away", WAIT_TIMEOUT, || {
             scene.client.tally(down).failed() > 20
         })?;
     scene.client.finish();
@@ -261,7 +265,7 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
     };
     scene
         .lab
-        .wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
+        .wait_for("the backends to be up", WAIT_TIMEOUT, || all_are("up"))?;
     let before = transitions()?;
     for (refuse, until_down) in [(true, false), (true, false), (true, true), (false, true)] {
         let began = Instant::now();
@@ -272,13 +276,13 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
                 scene.lab.machine(web)?.unplug()?;
             }
         }
-        scene.lab.wait_for("clients to fail", PATIENCE, || {
+        scene.lab.wait_for("clients to fail", WAIT_TIMEOUT, || {
             scene.client.tally(began).failed() > 20
         })?;
         if until_down {
             scene
                 .lab
-                .wait_for("the backends to be down", PATIENCE, || all_are("down"))?;
+                .wait_for("the backends to be down", WAIT_TIMEOUT, || all_are("down"))?;
         }
         for web in ["web1", "web2"] {
             if refuse {
@@ -290,12 +294,12 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
         let back = Instant::now();
         scene
             .lab
-            .wait_for("the client to be served", PATIENCE, || {
+            .wait_for("the client to be served", WAIT_TIMEOUT, || {
                 scene.client.answered_since(back)
             })?;
         scene
             .lab
-            .wait_for("the backends to be up", PATIENCE, || all_are("up"))?;
+            .wait_for("the backends to be up", WAIT_TIMEOUT, || all_are("up"))?;
         assert!((transitions()? - before).abs() < 0.5, "the VIP has moved");
     }
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -320,7 +324,7 @@ fn patient(
 /// same moment.
 fn client_of_the_vip(lab: &Lab, interval: Duration) -> Result<Client, LabError> {
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         scene::holder(ha1).as_deref() == Some("ha1")
     })?;
     patient(lab, TARGET, interval)
@@ -365,7 +369,7 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
         client.exchanges(since).iter().any(waited)
     };
     ha1.start()?;
-    lab.wait_for("the first clients to be served", PATIENCE, || {
+    lab.wait_for("the first clients to be served", WAIT_TIMEOUT, || {
         has_waited(&client, began)
     })?;
 
@@ -373,9 +377,11 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
                 [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:80\"\n";
     fs::write(ha1.config(), config + more)?;
     ha1.reload()?;
-    lab.wait_for("the new service's clients to be served", PATIENCE, || {
-        has_waited(&other, began)
-    })?;
+    lab.wait_for(
+        "the new service's clients to be served",
+        WAIT_TIMEOUT,
+        || has_waited(&other, began),
+    )?;
     other.finish();
 
     let maintained = Instant::now();
@@ -384,7 +390,7 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
             ha1.command().args([state, web]).succeed()?;
         }
     }
-    lab.wait_for("clients to be served after it", PATIENCE, || {
+    lab.wait_for("clients to be served after it", WAIT_TIMEOUT, || {
         has_waited(&client, maintained)
     })?;
     client.finish();
@@ -403,22 +409,22 @@ fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
         .config(ConfigSource::Text(one.into()))
         .start()?;
     let mut client = client_of_the_vip(&lab, PACE)?;
-    lab.wait_for("the client to be served", PATIENCE, || {
+    lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
     })?;
     let ha1 = lab.node("ha1")?;
     lab.web("web1")?.stop()?;
     // Requests that it has already received are lost.
     let stopped = Instant::now();
-    lab.wait_for("clients to wait", PATIENCE, || {
+    lab.wait_for("clients to wait", WAIT_TIMEOUT, || {
         sum(ha1, "chinthe_service_connections_waiting", &[]).is_ok_and(|waiting| waiting > 100.0)
     })?;
     lab.web("web1")?.start()?;
     let back = Instant::now();
-    lab.wait_for("clients to be served again", PATIENCE, || {
+    lab.wait_for("clients to be served again", WAIT_TIMEOUT, || {
         client.answered_since(back)
     })?;
-    lab.wait_for("no client to wait", PATIENCE, || {
+    lab.wait_for("no client to wait", WAIT_TIMEOUT, || {
         sum(ha1, "chinthe_service_connections_waiting", &[]).is_ok_and(|waiting| waiting < 0.5)
     })?;
     client.finish();
@@ -464,12 +470,12 @@ fn fail_each(
     let first = Instant::now();
     for web in ["web1", "web2", "web3"] {
         let since = Instant::now();
-        lab.wait_for("all backends to answer", PATIENCE, || {
+        lab.wait_for("all backends to answer", WAIT_TIMEOUT, || {
             client.tally(since).answers.len() == 3
         })?;
         fail(&lab, web)?;
         let began = Instant::now();
-        lab.wait_for("500 answers without it", PATIENCE, || {
+        lab.wait_for("500 answers without it", WAIT_TIMEOUT, || {
             client.tally(began).answered() >= 500
         })?;
         outages.push((began, Instant::now()));

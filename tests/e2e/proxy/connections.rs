@@ -17,7 +17,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 use socket2::SockRef;
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
-use crate::support::scene::{CHINTHE, PATIENCE};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -50,7 +50,7 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
     let syslog = web
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SYSLOG)))?;
-    syslog.set_read_timeout(Some(PATIENCE))?;
+    syslog.set_read_timeout(Some(WAIT_TIMEOUT))?;
     for ((name, ..), port) in CASES
         .into_iter()
         .zip(8001..)
@@ -110,11 +110,11 @@ fn a_client_that_disappears_is_found_without_a_timeout(sandbox: Sandbox) -> Outc
     let _client = connect(&lab, client, (ha1.machine().address(), 8001).into())?;
     let _backend = backend.accept()?;
     let open = || ha1.status().ok()?["services"][0]["connections_active"].as_u64();
-    lab.wait_for("the connection to be counted", PATIENCE, || {
+    lab.wait_for("the connection to be counted", WAIT_TIMEOUT, || {
         open() == Some(1)
     })?;
     client.drop_packets_to(ha1.machine())?;
-    lab.wait_for("the connection to end", PATIENCE, || open() == Some(0))?;
+    lab.wait_for("the connection to end", WAIT_TIMEOUT, || open() == Some(0))?;
     Ok(())
 }
 
@@ -153,7 +153,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
 
 fn connect(lab: &Lab, client: &Machine, address: SocketAddr) -> Result<TcpStream, Box<dyn Error>> {
     let mut stream = None;
-    lab.wait_for("the proxy to listen", PATIENCE, || {
+    lab.wait_for("the proxy to listen", WAIT_TIMEOUT, || {
         stream = client
             .namespace()
             .within(move || TcpStream::connect(address))

@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
 use crate::support::reload::tell;
-use crate::support::scene::{self, PATIENCE, POST, VIP, backend, holder};
+use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, backend, holder};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -145,7 +145,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     for node in [ha1, ha2] {
         node.start()?;
     }
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         holder(ha2).as_deref() == Some("ha1")
     })?;
     await_none(&lab, &["ha1", "ha2"])?;
@@ -169,7 +169,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         await_share(0.1);
         drop(web1);
         let is_down = || backend(ha2, "web1").is_ok_and(|backend| backend["health"] == "down");
-        lab.wait_for("the check to notice", PATIENCE, is_down)?;
+        lab.wait_for("the check to notice", WAIT_TIMEOUT, is_down)?;
         noticed_at = Some(Instant::now());
         Ok(())
     })?;

@@ -10,7 +10,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE, holder, sum};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, holder, sum};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] = &[
@@ -104,7 +104,7 @@ fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
     };
     for case in cases {
         let mut found = String::new();
-        let result = lab.wait_for(case.name, PATIENCE, || has_verdict(case, &mut found));
+        let result = lab.wait_for(case.name, WAIT_TIMEOUT, || has_verdict(case, &mut found));
         assert!(
             result.is_ok(),
             "{}: {found}, expected {:?}",
@@ -116,7 +116,7 @@ fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
         let label = format!("service=\"{}\"", case.name);
         let checked = || sum(node, "chinthe_backend_checks_total", &[&label]).unwrap_or_default();
         let end = checked() + checks;
-        lab.wait_for("further checks", PATIENCE, || checked() >= end)?;
+        lab.wait_for("further checks", WAIT_TIMEOUT, || checked() >= end)?;
         let mut found = String::new();
         assert!(
             has_verdict(case, &mut found),
@@ -131,11 +131,15 @@ fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
 /// Waits until a log has `text`. Returns the number of lines until then.
 fn await_line(lab: &Lab, log: &Path, text: &str) -> Result<usize, Box<dyn std::error::Error>> {
     let mut lines = 0;
-    let found = lab.wait_for(&format!("{text} in {}", log.display()), PATIENCE, || {
-        let log = fs::read_to_string(log).unwrap_or_default();
-        lines = log.lines().count();
-        log.contains(text)
-    });
+    let found = lab.wait_for(
+        &format!("{text} in {}", log.display()),
+        WAIT_TIMEOUT,
+        || {
+            let log = fs::read_to_string(log).unwrap_or_default();
+            lines = log.lines().count();
+            log.contains(text)
+        },
+    );
     if found.is_err() {
         eprintln!("{}", fs::read_to_string(log).unwrap_or_default());
     }
@@ -670,7 +674,7 @@ fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox)
             .iter()
             .all(|kind| problems("ha1").iter().any(|found| found == kind))
     };
-    lab.wait_for("both failures to be problems", PATIENCE, has_both)?;
+    lab.wait_for("both failures to be problems", WAIT_TIMEOUT, has_both)?;
     let listener = lab
         .machine("ha2")?
         .namespace()
@@ -684,7 +688,7 @@ fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox)
         let is_well = || {
             holder(node).as_deref() == Some("ha2") && node.command().arg("status").succeed().is_ok()
         };
-        let found = lab.wait_for("a status without problems", PATIENCE, is_well);
+        let found = lab.wait_for("a status without problems", WAIT_TIMEOUT, is_well);
         assert!(
             found.is_ok(),
             "{}: {:?}",

@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, backend, holder, sum};
+use crate::support::scene::{self, POST, WAIT_TIMEOUT, backend, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_primary)
@@ -70,12 +70,12 @@ fn await_session(lab: &Lab, server: &str) -> Result<TcpStream, Box<dyn Error>> {
             .ok()?;
         let mut name = [0; 4];
         session
-            .set_read_timeout(Some(PATIENCE))
+            .set_read_timeout(Some(WAIT_TIMEOUT))
             .and_then(|()| session.read_exact(&mut name))
             .ok()?;
         (name == server.as_bytes()).then_some(session)
     };
-    lab.wait_for(&format!("a session at {server}"), PATIENCE, || {
+    lab.wait_for(&format!("a session at {server}"), WAIT_TIMEOUT, || {
         found = open();
         found.is_some()
     })?;
@@ -127,7 +127,7 @@ fn clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down(
         .collect::<Result<Vec<_>, _>>()?;
     let checks = || sum(ha1, "chinthe_backend_checks_total", &[]).unwrap_or_default();
     let before = checks();
-    lab.wait_for("more checks than `fall`", PATIENCE, || {
+    lab.wait_for("more checks than `fall`", WAIT_TIMEOUT, || {
         checks() > before + 20.0
     })?;
     assert_eq!(backend(ha1, "web1")?["health"], "up");
@@ -174,7 +174,7 @@ fn a_node_that_starts_gives_the_primary_no_client_before_its_rise(sandbox: Sandb
         "a client after {:?}",
         returned.elapsed()
     );
-    Ok(lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    Ok(lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         holder(ha2).as_deref() == Some("ha1")
     })?)
 }

@@ -14,7 +14,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
@@ -146,7 +146,7 @@ impl<'a> Server<'a> {
         )?;
         Ok(lab.wait_for(
             &format!("{} to be {role}", self.machine.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || has_role(&self.data, role),
         )?)
     }
@@ -241,7 +241,7 @@ fn open_session(client: &Machine) -> Result<TcpStream, Box<dyn Error>> {
     let mut session = client
         .namespace()
         .within(move || TcpStream::connect(service))?;
-    session.set_read_timeout(Some(PATIENCE))?;
+    session.set_read_timeout(Some(WAIT_TIMEOUT))?;
     session.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0")?;
     // The server's first message accepts the user.
     let mut accepted = [0; 9];
@@ -281,13 +281,13 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         };
         is_up(0, primary) && !is_up(0, 1 - primary) && is_up(1, 1 - primary) && !is_up(1, primary)
     };
-    lab.wait_for("pg1 to be the primary", PATIENCE, || is_served(0))?;
+    lab.wait_for("pg1 to be the primary", WAIT_TIMEOUT, || is_served(0))?;
 
     let client = lab.machine("client")?;
     let mut session = open_session(client)?;
     let log = client.run_directory().join("writes.log");
     let mut writer = run(client.command("bash").args(["-c", WRITER]), &log)?;
-    lab.wait_for("some writes", PATIENCE, || {
+    lab.wait_for("some writes", WAIT_TIMEOUT, || {
         pg1.numbers().is_ok_and(|numbers| numbers.len() > 5)
     })?;
 
@@ -299,9 +299,9 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
     pg2.program("pg_ctl").arg("promote").succeed()?;
     pg1.follow(&pg2)?;
     pg1.start(&lab, "replica")?;
-    lab.wait_for("pg2 to be the primary", PATIENCE, || is_served(1))?;
+    lab.wait_for("pg2 to be the primary", WAIT_TIMEOUT, || is_served(1))?;
     let before = pg2.numbers()?.len();
-    lab.wait_for("more writes", PATIENCE, || {
+    lab.wait_for("more writes", WAIT_TIMEOUT, || {
         pg2.numbers()
             .is_ok_and(|numbers| numbers.len() > before + 5)
     })?;

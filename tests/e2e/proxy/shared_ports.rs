@@ -13,7 +13,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, with};
-use crate::support::scene::{self, PATIENCE, POST, VIP, has_vip};
+use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -90,7 +90,7 @@ fn await_both(lab: &Lab, machine: &str) -> Outcome {
             };
             lab.wait_for(
                 &format!("both backends at {to} from {machine}, TCP: {is_tcp}"),
-                PATIENCE,
+                WAIT_TIMEOUT,
                 has_both,
             )?;
         }
@@ -122,7 +122,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
         .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         scene::holder(ha2).as_deref() == Some("ha1")
     })?;
     // Each backend starts after the TCP service, and before the UDP service.
@@ -148,10 +148,12 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
         .machine("client")?
         .namespace()
         .within(|| TcpStream::connect((VIP, PORT)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let backend = ask(&stream)?;
     tell(&lab, &["move", "vi_1", "ha2"])?;
-    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha2.machine())
+    })?;
     await_both(&lab, "client")?;
     assert_eq!(
         ask(&stream)?,
@@ -160,7 +162,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
     );
     drop(stream);
     ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(
         !ha1.machine()
             .command("nft")

@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{file, with};
-use crate::support::scene::{self, CHINTHE, PATIENCE, POST, Scene, VIP, is_ready, sum};
+use crate::support::scene::{self, CHINTHE, POST, Scene, VIP, WAIT_TIMEOUT, is_ready, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
@@ -46,7 +46,7 @@ fn lab(sandbox: Sandbox, options: &str) -> Result<Lab, Box<dyn Error>> {
 
 fn start(lab: &Lab, node: &Node) -> Outcome {
     node.start()?;
-    Ok(lab.wait_for("the node to be ready", PATIENCE, || is_ready(node))?)
+    Ok(lab.wait_for("the node to be ready", WAIT_TIMEOUT, || is_ready(node))?)
 }
 
 /// Starts a backend that returns each datagram behind its own number, until the result is set.
@@ -81,7 +81,7 @@ fn client(node: &Node, to: impl Into<SocketAddr>) -> io::Result<UdpSocket> {
         .namespace()
         .within(|| UdpSocket::bind((own, 0)))?;
     socket.connect(to)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(socket)
 }
 
@@ -103,7 +103,7 @@ fn exchange(clients: &[UdpSocket], text: &str) -> io::Result<Vec<u8>> {
 fn wait_for_metric(lab: &Lab, family: &str, value: u64) -> Outcome {
     let node = lab.node("ha1")?;
     let is_reached = || sum(node, family, &[]).is_ok_and(|sum| sum as u64 == value);
-    Ok(lab.wait_for(&format!("{family} to be {value}"), PATIENCE, is_reached)?)
+    Ok(lab.wait_for(&format!("{family} to be {value}"), WAIT_TIMEOUT, is_reached)?)
 }
 
 fn all_replies_to_one_query_arrive_in_order(sandbox: Sandbox) -> Outcome {
@@ -177,7 +177,7 @@ fn a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens(
     wait_for_metric(&lab, "chinthe_backend_up", 1)?;
     wait_for_metric(&lab, "chinthe_backend_connections_active", 0)?;
     let line = "received_bytes=3 sent_bytes=4 retries=1 end=\"closed\"";
-    lab.wait_for("the log", PATIENCE, || node.log_text().contains(line))?;
+    lab.wait_for("the log", WAIT_TIMEOUT, || node.log_text().contains(line))?;
     serve(node, 1)?;
     wait_for_metric(&lab, "chinthe_backend_up", 2)
 }
@@ -210,7 +210,9 @@ fn at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest(sandbox: S
         .namespace()
         .within(|| UdpSocket::bind("127.0.0.9:0")?.send_to(b"x", "127.0.0.1:53"))?;
     exchange(&clients[3..], "x")?;
-    lab.wait_for("the log", PATIENCE, || node.log_text().contains("evicted"))?;
+    lab.wait_for("the log", WAIT_TIMEOUT, || {
+        node.log_text().contains("evicted")
+    })?;
     let log = node.log_text();
     let evicted: Vec<&str> = log
         .lines()
@@ -255,7 +257,7 @@ fn sessions_leave_local_ports_for_the_health_checks_and_for_other_services(
             )
             .ok()
         };
-        lab.wait_for("the sessions of ntp", PATIENCE, || {
+        lab.wait_for("the sessions of ntp", WAIT_TIMEOUT, || {
             active() == Some(sessions_of_ntp)
         })?;
     }
@@ -276,12 +278,12 @@ fn a_datagram_waits_for_the_first_check_of_its_backend(sandbox: Sandbox) -> Outc
         .machine()
         .namespace()
         .within(|| UdpSocket::bind("127.0.0.1:5301"))?;
-    first.set_read_timeout(Some(PATIENCE))?;
+    first.set_read_timeout(Some(WAIT_TIMEOUT))?;
     serve(node, 2)?;
     node.start()?;
     let (_, checker) = first.recv_from(&mut [0; 9])?;
     let is_up = || scene::backend(node, "two").is_ok_and(|backend| backend["health"] == "up");
-    lab.wait_for("the second backend to be up", PATIENCE, is_up)?;
+    lab.wait_for("the second backend to be up", WAIT_TIMEOUT, is_up)?;
     client(node, ([127, 0, 0, 1], 53))?.send(b"early")?;
     first.send_to(b"up", checker)?;
     let mut bytes = [0; 9];
@@ -299,7 +301,7 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
         .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         scene::holder(ha2).as_deref() == Some("ha1")
     })?;
     let bind = |machine| {
@@ -314,7 +316,7 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     client.connect((VIP, 53))?;
     [&server, &client]
         .into_iter()
-        .try_for_each(|socket| socket.set_read_timeout(Some(PATIENCE)))?;
+        .try_for_each(|socket| socket.set_read_timeout(Some(WAIT_TIMEOUT)))?;
     let answer_after = |change: &dyn Fn() -> Outcome| -> Outcome {
         client.send(b"question")?;
         let (_, session) = server.recv_from(&mut [0; 9])?;
@@ -330,10 +332,12 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
                 .ok()
                 .flatten()
         };
-        Ok(lab.wait_for("ha1 to count the session", PATIENCE, || kept() == Some(1.0))?)
+        Ok(lab.wait_for("ha1 to count the session", WAIT_TIMEOUT, || {
+            kept() == Some(1.0)
+        })?)
     })?;
     answer_after(&|| Ok(ha2.command().arg("upgrade").succeed().map(drop)?))?;
-    Ok(lab.wait_for("the old daemon's end", PATIENCE, || {
+    Ok(lab.wait_for("the old daemon's end", WAIT_TIMEOUT, || {
         ha2.processes("daemon").len() == 1
     })?)
 }
@@ -383,7 +387,9 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     fs::write(node.config(), udp)?;
     node.reload()?;
     clients[0].set_read_timeout(Some(Duration::from_millis(100)))?;
-    Ok(lab.wait_for("an answer", PATIENCE, || exchange(&clients, "x").is_ok())?)
+    Ok(lab.wait_for("an answer", WAIT_TIMEOUT, || {
+        exchange(&clients, "x").is_ok()
+    })?)
 }
 
 /// The clients are outside of the nodes here. They ask the next holder in the opposite order, so
@@ -416,7 +422,7 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
     }
     let backend_of = |client: &UdpSocket| {
         let mut reply = [0];
-        client.set_read_timeout(Some(PATIENCE))?;
+        client.set_read_timeout(Some(WAIT_TIMEOUT))?;
         client.send_to(b"?", (VIP, 5300))?;
         client.recv(&mut reply).map(|_| reply[0])
     };

@@ -17,7 +17,7 @@ use crate::support::harness::{Outcome, is_installed, peers_are_required};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{shows, tell};
-use crate::support::scene::{CHINTHE, PATIENCE, holder};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, holder};
 
 const CONFIG_MAPS: &str = "https://192.168.56.69:6443/api/v1/namespaces/default/configmaps";
 
@@ -207,7 +207,7 @@ impl Watches {
         let mut fates = Vec::new();
         for (name, (mut watch, events)) in WATCHERS.into_iter().zip(self.0) {
             let before = length(&events);
-            holds_within(PATIENCE, || {
+            holds_within(WAIT_TIMEOUT, || {
                 length(&events) > before || !matches!(watch.try_wait(), Ok(None))
             });
             let fate = match watch.try_wait()? {

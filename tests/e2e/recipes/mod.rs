@@ -61,7 +61,7 @@ pub(crate) const TESTS: &[Test] = &[
 const LIMIT: Duration = Duration::from_secs(900);
 
 /// The time limit for conditions. Databases start and elect slowly on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The pause between two tests of a condition. Most of them start a program.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -180,12 +180,12 @@ fn wait_for<T>(
     what: &str,
     mut attempt: impl FnMut() -> Result<T, Box<dyn Error>>,
 ) -> Result<T, Box<dyn Error>> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         match attempt() {
             Ok(value) => return Ok(value),
             Err(e) if Instant::now() > end => {
-                return Err(format!("waited {PATIENCE:?} for {what}: {e}").into());
+                return Err(format!("waited {WAIT_TIMEOUT:?} for {what}: {e}").into());
             }
             #[expect(clippy::disallowed_methods, reason = "polling needs a pause")]
             Err(_) => thread::sleep(POLL_INTERVAL),

@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::prometheus::{Prometheus, QUICK};
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
@@ -171,10 +171,12 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     assert!(is_signed_by("first"));
     assert_eq!(status_of("GET", &format!("http://{HA1}/metrics")), 0);
 
-    scene.lab.wait_for("both scrape targets", PATIENCE, || {
-        ha1.get("/api/v1/prometheus/targets")
-            .is_ok_and(|targets| targets.contains("ha2"))
-    })?;
+    scene
+        .lab
+        .wait_for("both scrape targets", WAIT_TIMEOUT, || {
+            ha1.get("/api/v1/prometheus/targets")
+                .is_ok_and(|targets| targets.contains("ha2"))
+        })?;
     let job = ha1
         .command()
         .args(["prometheus-config", "--config"])
@@ -186,7 +188,7 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     )?;
     scene
         .lab
-        .wait_for("both nodes to be scraped", PATIENCE, || {
+        .wait_for("both nodes to be scraped", WAIT_TIMEOUT, || {
             Prometheus::number("sum(up)") == Some(2.0)
         })?;
 

@@ -16,7 +16,7 @@ use crate::support::active_cluster::Cluster;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{Speaker, on_hub};
-use crate::support::scene::{self, PATIENCE};
+use crate::support::scene::{self, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
@@ -369,7 +369,7 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
         stranger.send(&ping.encode(0), node)?;
         cluster
             .lab
-            .wait_for("an echo request to arrive", PATIENCE, || {
+            .wait_for("an echo request to arrive", WAIT_TIMEOUT, || {
                 admitted.read() == [0]
             })?;
     }
@@ -513,7 +513,7 @@ fn attack_from_blocked_network(sandbox: Sandbox, speaker: Option<Speaker>) -> Ou
         let mut seen = BTreeSet::new();
         cluster
             .lab
-            .wait_for("the packet with the real source", PATIENCE, || {
+            .wait_for("the packet with the real source", WAIT_TIMEOUT, || {
                 packets
                     .iter()
                     .try_for_each(|packet| stranger.send(packet, node))
@@ -603,7 +603,7 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
         )?;
     }
     let mut arrived = BTreeSet::new();
-    cluster.lab.wait_for("the last packet", PATIENCE, || {
+    cluster.lab.wait_for("the last packet", WAIT_TIMEOUT, || {
         arrived.extend(admitted.read());
         arrived.contains(&6)
     })?;

@@ -30,7 +30,7 @@ use crate::security::forged_packets::{ACK, SYN};
 use crate::security::privileges::fields;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, VIP, has_address, is_ready};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks),
@@ -77,7 +77,7 @@ impl Attacker {
             .config(ConfigSource::Text(CONFIG.into()))
             .start()?;
         let node = lab.node("ha1")?;
-        lab.wait_for("the VIP", PATIENCE, || {
+        lab.wait_for("the VIP", WAIT_TIMEOUT, || {
             is_ready(node) && has_address(node.machine(), VIP.into())
         })?;
         node.stop_daemon()?;
@@ -87,7 +87,7 @@ impl Attacker {
         let is_stopped = || {
             fields(daemon, "State").is_ok_and(|all| all.iter().all(|state| state.starts_with('T')))
         };
-        lab.wait_for("all threads to stop", PATIENCE, is_stopped)?;
+        lab.wait_for("all threads to stop", WAIT_TIMEOUT, is_stopped)?;
         let daemon = pidfd_open(daemon, PidfdFlags::empty())?;
         Ok(Self {
             launcher: Channel::new(pidfd_getfd(daemon, 0, PidfdGetfdFlags::empty())?),
@@ -107,12 +107,13 @@ impl Attacker {
     ) -> Fallible<Result<Option<OwnedFd>, i32>> {
         self.launcher.send(request, attached)?;
         let mut answer = None;
-        self.lab.wait_for("the launcher's reply", PATIENCE, || {
-            if let Ok(Received::Messages(mut replies, file)) = self.launcher.receive() {
-                answer = replies.pop().map(|Reply(result)| result.map(|()| file));
-            }
-            answer.is_some()
-        })?;
+        self.lab
+            .wait_for("the launcher's reply", WAIT_TIMEOUT, || {
+                if let Ok(Received::Messages(mut replies, file)) = self.launcher.receive() {
+                    answer = replies.pop().map(|Reply(result)| result.map(|()| file));
+                }
+                answer.is_some()
+            })?;
         Ok(answer.ok_or("no reply")?)
     }
 
@@ -126,7 +127,7 @@ impl Attacker {
     /// Replaces the guard or the forwarder by one that obeys the attacker.
     fn replace(&mut self, role: Role, name: &str) -> Fallible<Channel> {
         self.tell(&Request::Kill(role), None)?;
-        self.lab.wait_for("its end", PATIENCE, || {
+        self.lab.wait_for("its end", WAIT_TIMEOUT, || {
             self.node().processes(name).is_empty()
         })?;
         let (channel, socket) = Channel::pair()?;
@@ -141,7 +142,7 @@ impl Attacker {
         select: impl Fn(M) -> Option<T>,
     ) -> Fallible<T> {
         let mut found = None;
-        self.lab.wait_for("a report", PATIENCE, || {
+        self.lab.wait_for("a report", WAIT_TIMEOUT, || {
             while let (None, Ok(Received::Messages(messages, _))) = (&found, channel.receive()) {
                 found = messages.into_iter().find_map(&select);
             }
@@ -341,7 +342,7 @@ fn the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate(
     guard.send(&order(VIP.into(), 4, 1), None)?;
     let mut packet = [0; 100];
     let mut length = 0;
-    attacker.lab.wait_for("a segment", PATIENCE, || {
+    attacker.lab.wait_for("a segment", WAIT_TIMEOUT, || {
         (&capture)
             .read(&mut packet)
             .map(|read| length = read)
@@ -376,7 +377,7 @@ fn the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate(
     };
     attacker
         .lab
-        .wait_for("the segments", PATIENCE, || count() >= Some(1499))?;
+        .wait_for("the segments", WAIT_TIMEOUT, || count() >= Some(1499))?;
     assert!(!holds_within(Duration::from_secs(1), || count() > Some(1500)));
     Ok(())
 }
@@ -655,10 +656,10 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     let has_named = || entries().is_ok_and(|entries| entries.contains("sport=5004"));
     attacker
         .lab
-        .wait_for("the entry that the file allows", PATIENCE, has_named)?;
+        .wait_for("the entry that the file allows", WAIT_TIMEOUT, has_named)?;
     attacker.assert_untouched()?;
     forwarder.send(&forwarding::Order::Stop, None)?;
-    Ok(attacker.lab.wait_for("its end", PATIENCE, || {
+    Ok(attacker.lab.wait_for("its end", WAIT_TIMEOUT, || {
         attacker.node().processes("forwarder").is_empty()
     })?)
 }

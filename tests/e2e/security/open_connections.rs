@@ -20,7 +20,7 @@ use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks;
-use crate::support::scene::{self, PATIENCE, VIP};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(at_rest_forged_packets_end_no_connection_that_plain_dnat_keeps).rewrites_packets(),
@@ -123,7 +123,7 @@ fn exchange_all(connections: &[Connection], timeout: Duration) -> Vec<Result<(),
 
 #[track_caller]
 fn assert_all_work(connections: &[Connection]) {
-    let results = exchange_all(connections, PATIENCE);
+    let results = exchange_all(connections, WAIT_TIMEOUT);
     assert!(results.iter().all(Result::is_ok), "{results:?}");
 }
 
@@ -179,7 +179,7 @@ impl Target {
             node.start()?;
             target
                 .lab
-                .wait_for("the node", PATIENCE, || scene::is_ready(node))?;
+                .wait_for("the node", WAIT_TIMEOUT, || scene::is_ready(node))?;
             target.await_holder("ha1")?;
         }
         Ok(target)
@@ -189,13 +189,13 @@ impl Target {
         let node = self.lab.node(name)?;
         let holds =
             || scene::holder(node).as_deref() == Some(name) && scene::has_vip(node.machine());
-        Ok(self.lab.wait_for("the holder", PATIENCE, holds)?)
+        Ok(self.lab.wait_for("the holder", WAIT_TIMEOUT, holds)?)
     }
 
     fn await_replicas(&self, count: usize) -> Outcome {
         let backup = self.lab.node("ha2")?;
         let replicas = || backup.metric("chinthe_forwarding_copies").ok().flatten();
-        Ok(self.lab.wait_for("the replicas", PATIENCE, || {
+        Ok(self.lab.wait_for("the replicas", WAIT_TIMEOUT, || {
             replicas() == Some(count as f64)
         })?)
     }
@@ -206,7 +206,7 @@ impl Target {
         for vip in [IpAddr::from(VIP), TARGET_IPV6.into()] {
             for (attack, ttl) in (0..ATTACKS.len()).flat_map(|attack| TTLS.map(|ttl| (attack, ttl)))
             {
-                let connect = || TcpStream::connect_timeout(&(vip, port).into(), PATIENCE);
+                let connect = || TcpStream::connect_timeout(&(vip, port).into(), WAIT_TIMEOUT);
                 let client = self.lab.machine("client")?.namespace().within(connect)?;
                 // The stranger's own connections never get as far as `accept`.
                 let (backend, _) = self.backend.accept()?;
@@ -333,7 +333,7 @@ fn at_rest_forged_packets_end_no_connection_that_plain_dnat_keeps(sandbox: Sandb
 
     // Older kernels close any entry after a forged SYN and RST.
     target.attack("ha1", &plain)?;
-    let results = exchange_all(&plain, PATIENCE / 4);
+    let results = exchange_all(&plain, WAIT_TIMEOUT / 4);
     let ended = plain
         .iter()
         .zip(results)
@@ -397,7 +397,7 @@ fn a_stranger_gets_no_byte_after_a_move_or_a_power_off(sandbox: Sandbox) -> Outc
     assert_all_work(&returned);
     let empty_replies = target.attack("ha1", &returned)?;
     // A connection that the stranger has ended gets a reset, and doesn't hang.
-    let results = exchange_all(&returned, 3 * PATIENCE);
+    let results = exchange_all(&returned, 3 * WAIT_TIMEOUT);
     let reset = Err(ErrorKind::ConnectionReset);
     assert!(
         results

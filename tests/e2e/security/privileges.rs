@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, is_ready};
+use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -122,11 +122,13 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
             .and_then(Node::forwarder)
             .is_ok_and(|other| other != forwarder)
     };
-    scene.lab.wait_for("another forwarder", PATIENCE, is_new)?;
+    scene
+        .lab
+        .wait_for("another forwarder", WAIT_TIMEOUT, is_new)?;
     let since = Instant::now();
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -185,7 +187,7 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
     };
     Ok(scene
         .lab
-        .wait_for("port 81 to be open", PATIENCE, connect)?)
+        .wait_for("port 81 to be open", WAIT_TIMEOUT, connect)?)
 }
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
@@ -209,7 +211,7 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
             .args(["run", "--node", "ha1", "--config"])
             .arg(ha1.config());
     })?;
-    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    lab.wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let assert_refused = |command: &str| -> Outcome {
         let output = ha1.command().arg(command).output()?;
         assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -305,12 +307,12 @@ fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
     let launcher = ha1.launcher()?;
     let daemon = ha1.daemon()?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
-    scene.lab.wait_for("another daemon", PATIENCE, || {
+    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
         ha1.daemon().is_ok_and(|other| other != daemon)
     })?;
     scene
         .lab
-        .wait_for("it to be ready", PATIENCE, || is_ready(ha1))?;
+        .wait_for("it to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     assert_eq!(ha1.launcher()?, launcher);
     Ok(scene.await_home()?)
 }

@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::problems;
 use crate::support::program::Program;
 use crate::support::reload::answers;
-use crate::support::scene::{self, PATIENCE, Scene, transitions};
+use crate::support::scene::{self, Scene, WAIT_TIMEOUT, transitions};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     a_rotation_waits_for_all_nodes_and_causes_no_transition
@@ -49,7 +49,7 @@ fn await_change(scene: &Scene, expected: usize) -> Outcome {
     for node in scene.lab.nodes() {
         scene.lab.wait_for(
             &format!("{} to know of {expected} changes", node.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 let changes = problems(node).unwrap_or_default();
                 let is_alive = |member: &serde_json::Value| member["state"] == "alive";
@@ -94,7 +94,7 @@ fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> 
 
     // ha2 uses the new secret first. After further reloads it still accepts the old one.
     let mut first = rotate(ha2, &new)?;
-    scene.lab.wait_for("ha2 to use it", PATIENCE, || {
+    scene.lab.wait_for("ha2 to use it", WAIT_TIMEOUT, || {
         fs::read(ha2.secret()).is_ok_and(|used| used == new)
     })?;
     first.kill()?;

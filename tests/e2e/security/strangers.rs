@@ -14,7 +14,7 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, has_vip, is_ready, sum};
+use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -101,9 +101,9 @@ fn assert_refused(
     deed()?;
     for (node, before) in nodes.into_iter().zip(counted) {
         let what = format!("{} to refuse it: {reason}", node.name());
-        scene
-            .lab
-            .wait_for(&what, PATIENCE, || rejected(node, reason) >= before + some)?;
+        scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
+            rejected(node, reason) >= before + some
+        })?;
     }
     assert_eq!(account(scene)?, before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -202,19 +202,21 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
     for _ in 0..ROUNDS {
         ha1.start()?;
         start_with_secret(ha2, &secret)?;
-        lab.wait_for("both to be ready", PATIENCE, || {
+        lab.wait_for("both to be ready", WAIT_TIMEOUT, || {
             is_ready(ha1) && is_ready(ha2)
         })?;
-        lab.wait_for("a node to answer", PATIENCE, || monitor.holder().is_some())?;
+        lab.wait_for("a node to answer", WAIT_TIMEOUT, || {
+            monitor.holder().is_some()
+        })?;
         // If the other one takes the VIP as well, it does so within a few milliseconds.
         let requests = monitor.requests();
-        lab.wait_for("further requests", PATIENCE, || {
+        lab.wait_for("further requests", WAIT_TIMEOUT, || {
             monitor.requests() >= requests + 20
         })?;
         assert_eq!(monitor.double_answers(), 0, "{:?}", monitor.doubles());
         for node in [ha1, ha2] {
             node.terminate()?;
-            node.wait_exit(PATIENCE)?;
+            node.wait_exit(WAIT_TIMEOUT)?;
         }
     }
     Ok(())
@@ -239,7 +241,7 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let what = format!("{name} to refuse its own name");
     scene
         .lab
-        .wait_for(&what, PATIENCE, || rejected(real, "own") >= 20.0)?;
+        .wait_for(&what, WAIT_TIMEOUT, || rejected(real, "own") >= 20.0)?;
     assert_eq!((transitions("ha1")?, transitions("ha2")?), before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -305,7 +307,7 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     ];
     scene
         .lab
-        .wait_for("datagrams on each channel", PATIENCE, || {
+        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
             for sniffer in &mut sniffers {
                 recorded.extend(
                     sniffer
@@ -361,7 +363,7 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
     let mut recorded = Vec::new();
     scene
         .lab
-        .wait_for("datagrams on each channel", PATIENCE, || {
+        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
             recorded.extend(
                 sniffers
                     .iter_mut()
@@ -460,18 +462,18 @@ fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
         scene.lab.claim("web1", VIP)?;
         scene
             .lab
-            .wait_for("the claim to be counted", PATIENCE, || {
+            .wait_for("the claim to be counted", WAIT_TIMEOUT, || {
                 conflicts() >= f64::from(claim)
             })?;
     }
-    scene.lab.wait_for("ha1 to announce it", PATIENCE, || {
+    scene.lab.wait_for("ha1 to announce it", WAIT_TIMEOUT, || {
         scene.arp_monitor.announcements("ha1") > announced
     })?;
     // The client uses the latest announcement, which is again that of ha1.
     let since = Instant::now();
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     assert!(
@@ -480,9 +482,11 @@ fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
         scene.client.gap(began)
     );
     assert_eq!(account(&scene)?, before);
-    scene.lab.wait_for("the event in the log", PATIENCE, || {
-        ha1.log_text().contains("vip.conflict")
-    })?;
+    scene
+        .lab
+        .wait_for("the event in the log", WAIT_TIMEOUT, || {
+            ha1.log_text().contains("vip.conflict")
+        })?;
     scene.assert_one_answerer();
     Ok(())
 }

@@ -12,7 +12,7 @@ use chinthe_lab::{ConfigSource, Lab, Node, SESSIONS_PORT, Sandbox, TARGET_IPV6};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{PATIENCE, VIP};
+use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::{racks, scene};
 
 /// The port at which the backend returns all bytes, by TCP and by UDP.
@@ -115,7 +115,7 @@ impl Cluster {
                 .is_some_and(|shares| shares.keys().eq(&names))
         };
         self.lab
-            .wait_for(&format!("shares for {names:?}"), PATIENCE, || {
+            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, || {
                 nodes.iter().all(agrees)
             })?;
         if self.is_routed {
@@ -127,7 +127,7 @@ impl Cluster {
 
     pub(crate) fn await_holder(&self, number: usize) -> Outcome {
         let node = self.node(number);
-        Ok(self.lab.wait_for("the holder", PATIENCE, || {
+        Ok(self.lab.wait_for("the holder", WAIT_TIMEOUT, || {
             scene::holder(node).as_deref() == Some(node.name())
         })?)
     }
@@ -136,7 +136,7 @@ impl Cluster {
         let is_well = |node: &Node| node.command().arg("status").succeed().is_ok();
         if self
             .lab
-            .wait_for("all to be well", PATIENCE, || {
+            .wait_for("all to be well", WAIT_TIMEOUT, || {
                 self.lab.nodes().iter().all(is_well)
             })
             .is_err()
@@ -159,7 +159,7 @@ impl Cluster {
         };
         Ok(self
             .lab
-            .wait_for(text, PATIENCE, || self.lab.nodes().iter().all(reports))?)
+            .wait_for(text, WAIT_TIMEOUT, || self.lab.nodes().iter().all(reports))?)
     }
 
     pub(crate) fn on_client<T: Send>(
@@ -172,7 +172,7 @@ impl Cluster {
     /// Opens connections to the echo service, over IPv4 and IPv6 in turn.
     pub(crate) fn connect(&self, count: usize) -> Result<Vec<TcpStream>, Box<dyn Error>> {
         let targets = self.targets(ECHO_PORT);
-        let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
+        let connect = |target| TcpStream::connect_timeout(target, WAIT_TIMEOUT);
         let open: Vec<TcpStream> =
             self.on_client(|| targets.iter().cycle().take(count).map(connect).collect())?;
         echo(&open)?;
@@ -199,7 +199,7 @@ impl Cluster {
         let before = self.count("total", "web", nodes)?;
         let targets = self.targets(80);
         let request_at_once = |count| -> io::Result<()> {
-            let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
+            let connect = |target| TcpStream::connect_timeout(target, WAIT_TIMEOUT);
             let open = targets
                 .iter()
                 .cycle()
@@ -209,7 +209,7 @@ impl Cluster {
             open.iter()
                 .try_for_each(|mut stream| stream.write_all(b"GET / HTTP/1.0\r\n\r\n"))?;
             open.iter().try_for_each(|mut stream| {
-                stream.set_read_timeout(Some(PATIENCE))?;
+                stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
                 stream.read_to_end(&mut Vec::new()).map(drop)
             })
         };
@@ -305,7 +305,7 @@ pub(crate) fn echo(open: &[TcpStream]) -> Outcome {
         .try_for_each(|mut stream| stream.write_all(&block))?;
     for mut stream in open {
         let mut received = vec![0; BLOCK];
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream
             .read_exact(&mut received)
             .map_err(|error| format!("{stream:?}: {error}"))?;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::reload::with;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 const CONFIGURATION: &str = include_str!("../../../dashboards/alertmanager.yml");
 
@@ -162,7 +162,7 @@ impl Alertmanager {
             notifications: Vec::new(),
         };
         assert!(
-            holds_within(PATIENCE, || post(&[]).is_ok()),
+            holds_within(WAIT_TIMEOUT, || post(&[]).is_ok()),
             "Alertmanager doesn't start"
         );
         Ok(alertmanager)
@@ -224,7 +224,7 @@ impl Alertmanager {
     fn await_marker(&mut self, name: &str) -> Outcome {
         post(&[json!({ "labels": { "alertname": name } })])?;
         loop {
-            let notification = self.webhook.recv_timeout(PATIENCE)?;
+            let notification = self.webhook.recv_timeout(WAIT_TIMEOUT)?;
             if notification["groupLabels"]["alertname"] == name {
                 return Ok(());
             }
@@ -260,7 +260,7 @@ fn describe(notification: &Value) -> String {
 fn post(alerts: &[Value]) -> io::Result<()> {
     let body = Value::from(alerts).to_string();
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let head = "POST /api/v2/alerts HTTP/1.0\r\nContent-Type: application/json";
     write!(
         stream,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::holds_within;
 use serde_json::{Value, json};
 
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The port of chromedriver on the loopback interface of the lab's hub.
 const PORT: u16 = 9515;
@@ -48,7 +48,7 @@ impl Browser {
             return Err("chromedriver does not answer".into());
         }
         // Chromium cancels its requests when the host gets a new address.
-        if !holds_within(PATIENCE, addresses_are_ready) {
+        if !holds_within(WAIT_TIMEOUT, addresses_are_ready) {
             return Err("an IPv6 address is still tentative".into());
         }
         let options = json!({
@@ -91,7 +91,7 @@ impl Browser {
     /// Waits until a JavaScript expression is true in the page.
     pub(crate) fn wait_for(&self, what: &str, expression: &str) -> Result<(), Box<dyn Error>> {
         let mut last = Value::Null;
-        let is_true = holds_within(PATIENCE, || {
+        let is_true = holds_within(WAIT_TIMEOUT, || {
             last = self
                 .run(&format!("return {expression}"))
                 .unwrap_or_else(|e| e.to_string().into());

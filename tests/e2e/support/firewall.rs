@@ -7,7 +7,7 @@ use chinthe_lab::{Lab, Machine, Node};
 
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{PATIENCE, Scene};
+use crate::support::scene::{Scene, WAIT_TIMEOUT};
 
 /// Runs nft(8), which has to succeed. Returns its output.
 pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
@@ -24,7 +24,7 @@ pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn E
 pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
     let is_listed =
         || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
-    Ok(scene.lab.wait_for(table, PATIENCE, is_listed)?)
+    Ok(scene.lab.wait_for(table, WAIT_TIMEOUT, is_listed)?)
 }
 
 /// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept

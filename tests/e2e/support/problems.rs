@@ -4,7 +4,7 @@ use chinthe_lab::{Lab, LabError, Node};
 
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The problems that a node reports: for each its kind and its message.
 pub(crate) fn problems(node: &Node) -> Result<Vec<(String, String)>, LabError> {
@@ -31,7 +31,7 @@ pub(crate) fn await_listed(lab: &Lab, node: &str, kind: &str, parts: &[&str]) ->
     let mut last = Vec::new();
     let found = lab.wait_for(
         &format!("{} to report {kind} with {parts:?}", node.name()),
-        PATIENCE,
+        WAIT_TIMEOUT,
         || {
             last = problems(node).unwrap_or_default();
             last.iter().any(|(known, message)| {
@@ -50,7 +50,7 @@ pub(crate) fn await_none(lab: &Lab, nodes: &[&str]) -> Outcome {
     for name in nodes {
         let node = lab.node(name)?;
         let mut last = Vec::new();
-        let result = lab.wait_for(&format!("{name} to have no problem"), PATIENCE, || {
+        let result = lab.wait_for(&format!("{name} to have no problem"), WAIT_TIMEOUT, || {
             node.command().arg("status").output().is_ok_and(|output| {
                 last = output.stdout;
                 output.status.code() == Some(0)

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use serde_json::Value;
 
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The address of Prometheus on the loopback interface of the lab's hub.
 pub(crate) const PORT: u16 = 9090;
@@ -81,7 +81,7 @@ impl Drop for Prometheus {
 /// Prometheus' response, with its head.
 pub(crate) fn ask(path: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     // With HTTP/1.0 the response ends with the connection and isn't chunked.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
     let mut answer = String::new();

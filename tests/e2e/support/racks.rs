@@ -17,7 +17,7 @@ use chinthe_lab::{Lab, Machine, Node};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The addresses of a VIP with a route.
 pub(crate) const VIP: [IpAddr; 2] = [
@@ -168,7 +168,7 @@ pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
     let are_up = || {
         count("protocols", "Established") == sessions && count("bfd sessions", " Up ") == sessions
     };
-    Ok(lab.wait_for("the sessions of BGP and BFD", 2 * PATIENCE, are_up)?)
+    Ok(lab.wait_for("the sessions of BGP and BFD", 2 * WAIT_TIMEOUT, are_up)?)
 }
 
 fn start_speaker(node: &Node, number: usize, speaker: Speaker) -> Outcome {
@@ -205,11 +205,11 @@ pub(crate) fn await_routes(lab: &Lab, nodes: &[usize]) -> Outcome {
         found.sort_unstable();
         found == nodes
     };
-    Ok(
-        lab.wait_for(&format!("routes to the nodes {nodes:?}"), PATIENCE, || {
-            VIP.iter().all(has_routes)
-        })?,
-    )
+    Ok(lab.wait_for(
+        &format!("routes to the nodes {nodes:?}"),
+        WAIT_TIMEOUT,
+        || VIP.iter().all(has_routes),
+    )?)
 }
 
 /// From now on nothing arrives from a node, although the router's link stays up.

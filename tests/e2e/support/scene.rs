@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::support::program::Program;
 
 /// The time limit for conditions whose duration isn't tested.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The longest gap for a client during an ordinary failover.
 pub(crate) const FAILOVER: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ pub(crate) fn post(sandbox: Sandbox) -> Builder {
 
 /// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease
 /// ends.
-pub(crate) fn impatient(sandbox: Sandbox) -> Builder {
+pub(crate) fn with_short_hang_timeout(sandbox: Sandbox) -> Builder {
     post(sandbox).hang_timeout(Duration::from_millis(250))
 }
 
@@ -109,9 +109,10 @@ impl Scene {
                 .succeed();
             leased.expect("ip works").is_empty()
         };
-        self.lab.wait_for("the end of the draining", PATIENCE, || {
-            self.lab.nodes().iter().all(is_drained)
-        })
+        self.lab
+            .wait_for("the end of the draining", WAIT_TIMEOUT, || {
+                self.lab.nodes().iter().all(is_drained)
+            })
     }
 
     /// The node with this name.
@@ -121,7 +122,7 @@ impl Scene {
 
     /// Waits until ha1 holds the VIP, all running nodes report it, and the client is served.
     pub(crate) fn await_home(&self) -> Result<(), LabError> {
-        self.await_holder("ha1", PATIENCE)
+        self.await_holder("ha1", WAIT_TIMEOUT)
     }
 
     /// Waits until `name` holds the VIP, all running nodes report it, and the client is served.
@@ -153,13 +154,17 @@ impl Scene {
         let began = Instant::now();
         deed(&self.lab)?;
         let answers = || self.arp_monitor.holder().as_deref() == Some(to);
-        self.lab
-            .wait_for(&format!("{to} to answer for the VIP"), PATIENCE, answers)?;
+        self.lab.wait_for(
+            &format!("{to} to answer for the VIP"),
+            WAIT_TIMEOUT,
+            answers,
+        )?;
         // Requests that start from now on reach the new holder.
         let since = Instant::now();
-        self.lab.wait_for("the client to be served", PATIENCE, || {
-            self.client.answered_since(since)
-        })?;
+        self.lab
+            .wait_for("the client to be served", WAIT_TIMEOUT, || {
+                self.client.answered_since(since)
+            })?;
         let gap = self.client.gap(began);
         eprintln!("{to} holds the VIP; the client was without an answer for {gap:?}");
         Ok((began, gap))
@@ -182,7 +187,7 @@ impl Scene {
     pub(crate) fn await_progress(&self, sessions: &Sessions) -> Result<(), LabError> {
         let since = Instant::now();
         self.lab
-            .wait_for("all connections to continue", PATIENCE, || {
+            .wait_for("all connections to continue", WAIT_TIMEOUT, || {
                 sessions.have_progressed_since(since)
             })
     }
@@ -278,7 +283,9 @@ pub(crate) fn assert_released(lab: &Lab, machine: &Machine) -> Result<(), LabErr
         listing.lines().all(|line| line.starts_with("lo ")),
         "{listing}"
     );
-    lab.wait_for("the hidden address to go", PATIENCE, || !has_vip(machine))
+    lab.wait_for("the hidden address to go", WAIT_TIMEOUT, || {
+        !has_vip(machine)
+    })
 }
 
 /// Whether the machine has the VIP. Only local addresses can be bound.

@@ -11,7 +11,7 @@ use chinthe_lab::{Lab, Sessions, holds_within};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::harness::Outcome;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The variable with the number of connections. It makes this test program the clients' process.
 const COUNT: &str = "CHINTHE_TEST_SESSIONS";
@@ -71,7 +71,7 @@ pub(crate) fn main() -> Option<ExitCode> {
         let since = Instant::now();
         println!(
             "{}",
-            holds_within(PATIENCE, || sessions.have_progressed_since(since))
+            holds_within(WAIT_TIMEOUT, || sessions.have_progressed_since(since))
         );
     }
     let survivors = sessions.finish();

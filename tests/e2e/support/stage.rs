@@ -13,7 +13,7 @@ use socket2::SockRef;
 
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE, VIP, holder};
+use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder};
 
 /// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a
 /// replica.
@@ -142,9 +142,10 @@ impl Stage {
         let is_healthy = |node: &Node| {
             holder(node).as_deref() == Some("ha1") && node.command().arg("status").succeed().is_ok()
         };
-        self.lab.wait_for("a healthy cluster", 2 * PATIENCE, || {
-            self.lab.nodes().iter().all(is_healthy)
-        })
+        self.lab
+            .wait_for("a healthy cluster", 2 * WAIT_TIMEOUT, || {
+                self.lab.nodes().iter().all(is_healthy)
+            })
     }
 
     pub(crate) fn set_app2(&self, behaviour: Behaviour) {
@@ -171,7 +172,7 @@ impl Stage {
         let has_value = || ha2.metric(series).is_ok_and(|value| value == Some(wanted));
         Ok(self
             .lab
-            .wait_for(&format!("{series} to be {wanted}"), PATIENCE, has_value)?)
+            .wait_for(&format!("{series} to be {wanted}"), WAIT_TIMEOUT, has_value)?)
     }
 }
 

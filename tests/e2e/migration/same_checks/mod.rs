@@ -21,7 +21,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox, holds_within};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
 use rows::{HAPROXY, KEEPALIVED, Row};
 use script::Server;
@@ -370,7 +370,7 @@ impl Stage {
             }
             differences.is_empty()
         };
-        let is_lasting = holds_within(PATIENCE, &mut agree)
+        let is_lasting = holds_within(WAIT_TIMEOUT, &mut agree)
             && !holds_within(Duration::from_millis(500), || !agree());
         assert!(is_lasting, "{}\n{}", self.log(), differences.join("\n"));
     }

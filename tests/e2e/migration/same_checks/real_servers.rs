@@ -13,7 +13,7 @@ use super::Stage;
 use super::Verdict::{self, Down, Up};
 use crate::support::harness::{Outcome, is_installed, peers_are_required};
 use crate::support::program::Program;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 /// The lines of a section as in the table, the server's port, and the verdict while the server
@@ -59,7 +59,7 @@ fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
     stage.await_agreement(checks, Stage::verdicts_of_chinthe, |_| None);
     let node = stage.lab.node("ha1")?;
     node.terminate()?;
-    node.wait_exit(PATIENCE)?;
+    node.wait_exit(WAIT_TIMEOUT)?;
     Ok(())
 }
 
@@ -67,7 +67,9 @@ fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
 fn await_success(stage: &Stage, client: &mut Command) -> Outcome {
     Ok(stage
         .lab
-        .wait_for("the server to start", PATIENCE, || client.succeed().is_ok())?)
+        .wait_for("the server to start", WAIT_TIMEOUT, || {
+            client.succeed().is_ok()
+        })?)
 }
 
 const NGINX: &str = r#"

@@ -19,7 +19,7 @@ use crate::support::host;
 use crate::support::problems::{await_listed, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{change, with};
-use crate::support::scene::{PATIENCE, VIP};
+use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, CONFIG, Stage};
 
 const ALL: &[&str] = &["ha1", "ha2", "ha3"];
@@ -55,7 +55,7 @@ pub(super) fn only_wait(stream: &mut TcpStream) -> io::Result<()> {
 /// Sends one client to `quiet`. Only its connect has to succeed.
 fn visit(it: &Recording<'_>, habit: Habit) -> io::Result<()> {
     let client = it.stage.lab.machine("client").map_err(io::Error::other)?;
-    let connect = || TcpStream::connect_timeout(&(VIP, QUIET_PORT).into(), PATIENCE);
+    let connect = || TcpStream::connect_timeout(&(VIP, QUIET_PORT).into(), WAIT_TIMEOUT);
     let mut stream = client.namespace().within(connect)?;
     stream.set_read_timeout(Some(Duration::from_millis(200)))?;
     let _ = habit(&mut stream);
@@ -84,7 +84,7 @@ pub(super) fn fail_quiet(it: &Recording<'_>, behaviour: Behaviour, habit: Habit)
     let lab = &it.stage.lab;
     let ha1 = lab.node("ha1")?;
     let series = "chinthe_service_silent{service=\"quiet\"}";
-    Ok(lab.wait_for(series, 2 * PATIENCE, || {
+    Ok(lab.wait_for(series, 2 * WAIT_TIMEOUT, || {
         #[expect(
             clippy::disallowed_methods,
             reason = "this sets the rate of the clients"
@@ -174,7 +174,7 @@ pub(super) fn lose_node_and_backend(it: &mut Recording<'_>) -> Outcome {
 pub(super) fn stop_cleanly(it: &mut Recording<'_>) -> Outcome {
     let ha3 = it.stage.lab.node("ha3")?;
     ha3.terminate()?;
-    ha3.wait_exit(PATIENCE)?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
     ha3.machine().remove_interface()?;
     it.stage
         .await_metric("chinthe_member_stopped{member=\"ha3\"}", 1.0)
@@ -251,7 +251,7 @@ pub(super) fn flap_check(it: &mut Recording<'_>) -> Outcome {
                 .ok()
                 .flatten()
         };
-        lab.wait_for("the result of the check", PATIENCE, || {
+        lab.wait_for("the result of the check", WAIT_TIMEOUT, || {
             result() == Some(is_up)
         })?;
         it.record(1);
@@ -288,7 +288,7 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
             .iter()
             .any(|node| node.metric(series).is_ok_and(|up| up == Some(0.0)))
     };
-    Ok(lab.wait_for(series, PATIENCE, fails)?)
+    Ok(lab.wait_for(series, WAIT_TIMEOUT, fails)?)
 }
 
 /// ha1 accepts a second secret, and waits for the other nodes.
@@ -322,7 +322,7 @@ pub(super) fn reboot_each_node(it: &mut Recording<'_>) -> Outcome {
         node.command().args(["drain", "--node", name]).succeed()?;
         it.record(1);
         node.terminate()?;
-        node.wait_exit(PATIENCE)?;
+        node.wait_exit(WAIT_TIMEOUT)?;
         node.machine().remove_interface()?;
         it.record(1);
         it.hold(2);
@@ -333,7 +333,7 @@ pub(super) fn reboot_each_node(it: &mut Recording<'_>) -> Outcome {
         };
         stage
             .lab
-            .wait_for("the node to be ready", PATIENCE, is_ready)?;
+            .wait_for("the node to be ready", WAIT_TIMEOUT, is_ready)?;
         node.command().args(["ready", "--node", name]).succeed()?;
         stage.await_healthy()?;
         it.record(1);
@@ -396,7 +396,7 @@ pub(super) fn close_port(it: &mut Recording<'_>) -> Outcome {
 fn restart_ha3(stage: &Stage, variables: &[(&str, &str)]) -> Outcome {
     let ha3 = stage.lab.node("ha3")?;
     ha3.terminate()?;
-    ha3.wait_exit(PATIENCE)?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
     Ok(ha3.start_with(|command| {
         command
             .envs(variables.iter().copied())
@@ -474,6 +474,6 @@ pub(super) fn work_on_nodes(it: &mut Recording<'_>) -> Outcome {
     it.record(1);
     let ha1 = it.stage.lab.node("ha1")?;
     ha1.terminate()?;
-    ha1.wait_exit(PATIENCE)?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
     Ok(ha1.machine().remove_interface()?)
 }

@@ -12,7 +12,7 @@ use chinthe_lab::Node;
 use crate::support::alerting::Scrape;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{PATIENCE, VIP};
+use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, Stage};
 
 /// The words of the rules. The names of their metrics are among them.
@@ -119,14 +119,14 @@ impl<'a> Recording<'a> {
             "chinthe_backend_views{{service=\"web\",backend=\"{name}\",verdict=\"{verdict}\"}}"
         );
         let agrees = |node: &Node| node.metric(&series).is_ok_and(|nodes| nodes == Some(3.0));
-        Ok(lab.wait_for(&series, PATIENCE, || lab.nodes().iter().all(agrees))?)
+        Ok(lab.wait_for(&series, WAIT_TIMEOUT, || lab.nodes().iter().all(agrees))?)
     }
 
     /// Waits until a counter of ha1 is above 0.
     pub(super) fn await_count(&self, series: &str) -> Outcome {
         let lab = &self.stage.lab;
         let ha1 = self.stage.lab.node("ha1")?;
-        Ok(lab.wait_for(series, PATIENCE, || {
+        Ok(lab.wait_for(series, WAIT_TIMEOUT, || {
             ha1.metric(series).is_ok_and(|count| count > Some(0.0))
         })?)
     }
@@ -138,7 +138,11 @@ impl<'a> Recording<'a> {
         for name in nodes {
             let node = lab.node(name)?;
             let has_problem = || node.metric(&series).is_ok_and(|count| count.is_some());
-            lab.wait_for(&format!("{series} on {name}"), 2 * PATIENCE, has_problem)?;
+            lab.wait_for(
+                &format!("{series} on {name}"),
+                2 * WAIT_TIMEOUT,
+                has_problem,
+            )?;
         }
         Ok(())
     }
@@ -151,7 +155,7 @@ impl<'a> Recording<'a> {
         // One further scrape confirms the state.
         while steady.len() <= minutes {
             assert!(
-                started_at.elapsed() < 3 * PATIENCE,
+                started_at.elapsed() < 3 * WAIT_TIMEOUT,
                 "the state changes all the time"
             );
             let latest = self.stage.lab.nodes().iter().flat_map(scrape).collect();
