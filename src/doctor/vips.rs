@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_entry_of_the_arp_table_has_a_link_layer_address() {
+    fn only_a_complete_entry_of_the_arp_table_has_a_mac_address() {
         let table = "\
 IP address       HW type     Flags       HW address            Mask     Device
 192.168.56.22    0x1         0x2         02:00:c0:a8:38:16     *        eth1

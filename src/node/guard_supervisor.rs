@@ -57,7 +57,7 @@ pub(super) struct GuardSupervisor {
     unknown_subnets: BTreeSet<VipId>,
     /// Why the guard could not install the fence. `None` while it works.
     pub(super) fence_missing: Option<String>,
-    /// The link-layer addresses of the other nodes, as last sent to the guard.
+    /// The MAC addresses of the other nodes, as last sent to the guard.
     nodes: BTreeSet<Mac>,
     /// The revision of the member list from which `nodes` was computed.
     members_revision: Option<u64>,

@@ -41,7 +41,7 @@ pub fn request(ip: Ipv4Addr, sender_ip: Ipv4Addr, sender_mac: Mac) -> [u8; LENGT
     packet
 }
 
-/// What a packet shows, and the link-layer address of its sender. `None` if the packet is not ARP
+/// What a packet shows, and the MAC address of its sender. `None` if the packet is not ARP
 /// for IPv4 over Ethernet.
 pub fn read(packet: &[u8]) -> Option<(AddressUse, Mac)> {
     let packet: &[u8; LENGTH] = packet.first_chunk()?;

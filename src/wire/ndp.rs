@@ -13,7 +13,7 @@ use std::net::Ipv6Addr;
 use super::AddressUse;
 use chinthe_core::Mac;
 
-/// The link-layer destination of announcements: all nodes, RFC 2464 section 7.
+/// The destination MAC address of announcements: all nodes, RFC 2464 section 7.
 pub const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -50,7 +50,7 @@ pub fn probe(ip: Ipv6Addr) -> Vec<u8> {
 
 /// The solicitation that asks for the machine with the address `ip`.
 pub fn solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u8> {
-    // A sender without an address must not give its link-layer address, RFC 4861 section 4.3.
+    // A sender without an address must not give its MAC address, RFC 4861 section 4.3.
     let option = (!sender_ip.is_unspecified()).then_some((SOURCE_LINK_ADDRESS, sender_mac));
     encode(sender_ip, solicited_node(ip), [SOLICITATION, 0], ip, option)
 }
@@ -66,7 +66,7 @@ pub fn unicast_solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) 
     )
 }
 
-/// The link-layer destination of a solicitation for `ip`, RFC 2464 section 7.
+/// The destination MAC address of a solicitation for `ip`, RFC 2464 section 7.
 pub fn solicited_node_mac(ip: Ipv6Addr) -> Mac {
     let [.., a, b, c] = ip.octets();
     Mac([0x33, 0x33, 0xff, a, b, c])
@@ -110,7 +110,7 @@ fn encode(
     packet
 }
 
-/// What a packet from the machine `sender` shows, and the link-layer address of the machine that
+/// What a packet from the machine `sender` shows, and the MAC address of the machine that
 /// has the address or checks it: all zero if an advertisement has none.
 ///
 /// `None` if the packet is neither an advertisement nor a probe, or fails the checks of RFC 4861
@@ -145,7 +145,7 @@ pub fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
     }
 }
 
-/// The target's link-layer address, all zero if there is none. `None` if the options are malformed.
+/// The target's MAC address, all zero if there is none. `None` if the options are malformed.
 fn target_link_address(mut options: &[u8]) -> Option<Mac> {
     let mut found = None;
     while let [kind, length, ..] = *options {
@@ -198,11 +198,7 @@ mod tests {
     #[test]
     fn a_probe_goes_to_the_multicast_group_of_its_target_and_gives_no_address_of_its_sender() {
         let packet = probe(VIP);
-        assert_eq!(
-            packet.len(),
-            64,
-            "it has no option with the link-layer address"
-        );
+        assert_eq!(packet.len(), 64, "it has no option with the MAC address");
         assert_eq!(packet[8..24], [0; 16]);
         assert_eq!(
             packet[24..40],

@@ -199,13 +199,13 @@ impl Incidents {
         recent.map(|(address, refused)| (*address, refused.reject))
     }
 
-    /// Records the link-layer addresses that the members advertise now.
+    /// Records the MAC addresses that the members advertise now.
     pub(crate) fn record_member_macs(&mut self, macs: impl Iterator<Item = Mac>, now: Time) {
         self.member_macs.retain(|_, at| now.since(*at) < RECENT);
         self.member_macs.extend(macs.map(|mac| (mac, now)));
     }
 
-    /// Whether a member has advertised this link-layer address lately, for any VIP.
+    /// Whether a member has advertised this MAC address lately, for any VIP.
     pub(crate) fn was_member_mac(&self, mac: Mac) -> bool {
         self.member_macs.contains_key(&mac)
     }
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_layer_address_stays_a_members_for_ten_seconds() {
+    fn a_mac_address_stays_a_members_for_ten_seconds() {
         let mac = Mac([2; 6]);
         let mut incidents = Incidents::default();
         incidents.record_member_macs([mac].into_iter(), at(1));

@@ -21,7 +21,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_client_counts_failures_of_a_stopped_web_server),
     test_fn!(the_client_measures_the_gap_of_a_pulled_cable),
     test_fn!(a_machine_boots_with_an_empty_run_directory),
-    test_fn!(the_hub_keeps_its_link_layer_address_when_machines_leave),
+    test_fn!(the_hub_keeps_its_mac_address_when_machines_leave),
     test_fn!(more_machines_than_addresses_are_refused),
     test_fn!(a_big_lab_comes_up),
 ];
@@ -262,7 +262,7 @@ fn a_machine_boots_with_an_empty_run_directory(sandbox: Sandbox) -> Outcome {
 
 /// The hub is the router in some tests. Machines would send to its former address for half a
 /// minute.
-fn the_hub_keeps_its_link_layer_address_when_machines_leave(sandbox: Sandbox) -> Outcome {
+fn the_hub_keeps_its_mac_address_when_machines_leave(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
     let address = || on_hub("ip -o link show switch | grep -o 'link/ether [^ ]*'");
     // Ports have random addresses, and a bridge prefers the lowest.

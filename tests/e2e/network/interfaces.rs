@@ -13,7 +13,7 @@ use crate::support::scene::{self, FAILOVER, POST, Scene, WAIT_TIMEOUT, has_addre
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
     test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name),
-    test_fn!(a_new_link_layer_address_is_announced_at_once),
+    test_fn!(a_new_mac_address_is_announced_at_once),
     test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back),
     test_fn!(the_vip_stays_when_the_own_address_is_set_again_at_once),
     test_fn!(a_node_whose_address_was_replaced_stays_a_member),
@@ -62,7 +62,7 @@ fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sand
     Ok(())
 }
 
-fn a_new_link_layer_address_is_announced_at_once(sandbox: Sandbox) -> Outcome {
+fn a_new_mac_address_is_announced_at_once(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
     let mac = [0x02, 0, 0, 0, 0, 0x77];
