@@ -426,7 +426,7 @@ fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_
     let mut import = chinthe(&[
         "import",
         "--keepalived",
-        "tests/fixtures/post/keepalived-ha1.conf",
+        "tests/fixtures/tutorial/keepalived-ha1.conf",
     ]);
     let output = import
         .stdout(File::create("/dev/full").expect("it exists"))
@@ -443,7 +443,7 @@ fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_
 fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_request() {
     let report = |more: &[&str]| {
         let output = run(&[
-            &["import", "--haproxy", "tests/fixtures/post/haproxy.cfg"],
+            &["import", "--haproxy", "tests/fixtures/tutorial/haproxy.cfg"],
             more,
         ]
         .concat());

@@ -1,4 +1,4 @@
-//! `import`: the files of a blog post about keepalived and haproxy, and keywords that real files
+//! `import`: the files of a tutorial about keepalived and haproxy, and keywords that real files
 //! contain.
 
 use std::fmt::Write as _;
@@ -12,9 +12,9 @@ use chinthe_import::{Host, HostFile, ImportError, Imported, Severity};
 use proptest::prelude::*;
 use toml::de::{DeTable, DeValue};
 
-const HAPROXY: &str = include_str!("../../../tests/fixtures/post/haproxy.cfg");
-const HA1: &str = include_str!("../../../tests/fixtures/post/keepalived-ha1.conf");
-const HA2: &str = include_str!("../../../tests/fixtures/post/keepalived-ha2.conf");
+const HAPROXY: &str = include_str!("../../../tests/fixtures/tutorial/haproxy.cfg");
+const HA1: &str = include_str!("../../../tests/fixtures/tutorial/keepalived-ha1.conf");
+const HA2: &str = include_str!("../../../tests/fixtures/tutorial/keepalived-ha2.conf");
 
 fn files(files: &[(&str, &str)]) -> Vec<(String, String)> {
     files
@@ -31,8 +31,8 @@ fn import(
     chinthe_import::import(keepalived, haproxy, "this-host")
 }
 
-/// Imports the files of the blog post.
-fn import_post() -> Imported {
+/// Imports the files of the tutorial.
+fn import_tutorial() -> Imported {
     let keepalived = files(&[("keepalived-ha1.conf", HA1), ("keepalived-ha2.conf", HA2)]);
     import(&keepalived, &files(&[("haproxy.cfg", HAPROXY)])).expect("the files make a cluster")
 }
@@ -90,8 +90,8 @@ fn assert_lacks_only_priorities(imported: &Imported) {
 }
 
 #[test]
-fn the_files_of_the_post_become_config_post_toml() {
-    let imported = import_post();
+fn the_files_of_the_tutorial_become_the_shipped_example() {
+    let imported = import_tutorial();
     if imported.toml != include_str!("../../../config/post.toml") {
         let new = std::env::temp_dir().join("chinthe-post.toml");
         std::fs::write(&new, &imported.toml).expect("the temporary directory is writable");
@@ -106,14 +106,14 @@ fn the_files_of_the_post_become_config_post_toml() {
 }
 
 #[test]
-fn the_files_of_the_post_are_carried_over_completely() {
-    let imported = import_post();
+fn the_files_of_the_tutorial_are_carried_over_completely() {
+    let imported = import_tutorial();
     assert_eq!(remarks(&imported, Severity::LeftOut), Vec::<String>::new());
     assert!(imported.is_complete());
 }
 
 #[test]
-fn mistakes_in_the_post_are_repaired_and_reported() {
+fn mistakes_in_the_tutorial_are_repaired_and_reported() {
     let expected = |file: &str, state: &str| {
         [
             format!(
@@ -133,12 +133,12 @@ fn mistakes_in_the_post_are_repaired_and_reported() {
         expected("keepalived-ha2.conf", "backup"),
     ]
     .concat();
-    assert_eq!(remarks(&import_post(), Severity::Repaired), expected);
+    assert_eq!(remarks(&import_tutorial(), Severity::Repaired), expected);
 }
 
 #[test]
-fn lines_of_the_post_that_are_not_needed_are_explained() {
-    let imported = import_post();
+fn lines_of_the_tutorial_that_are_not_needed_are_explained() {
+    let imported = import_tutorial();
     for line in [
         "note: keepalived-ha1.conf:2: script chk_haproxy: replaced by tracking `myweb`, which also notices that all backends are down",
         "note: keepalived-ha1.conf:13: `advert_int 2`: chinthe nodes use 100ms; kept as a comment",
@@ -151,8 +151,8 @@ fn lines_of_the_post_that_are_not_needed_are_explained() {
 }
 
 #[test]
-fn the_nodes_of_the_post_keep_their_priorities() {
-    let config = config(&import_post());
+fn the_nodes_of_the_tutorial_keep_their_priorities() {
+    let config = config(&import_tutorial());
     let vip = &config.vips[0];
     assert_eq!(
         (vip.priority.on("ha1"), vip.priority.on("ha2")),

@@ -20,7 +20,7 @@ pub(crate) enum Kind {
         fenced: bool,
     },
     /// keepalived and haproxy as in a tutorial.
-    Post,
+    Tutorial,
     /// keepalived and haproxy, tuned for fast failovers, at the interval of the contender.
     Expert,
 }
@@ -64,7 +64,7 @@ pub(crate) struct Contender {
 pub(crate) const CONTENDERS: [Contender; 31] = [
     Contender {
         interval: Duration::from_secs(2),
-        ..contender("post", Kind::Post, 2)
+        ..contender("tutorial", Kind::Tutorial, 2)
     },
     contender("expert", Kind::Expert, 2),
     contender("none-2", Kind::FENCED, 2),
@@ -190,7 +190,7 @@ impl Contender {
     pub(crate) fn quorum(&self) -> Quorum {
         match self.kind {
             Kind::Chinthe { quorum, .. } => quorum,
-            Kind::Post | Kind::Expert => Quorum::None,
+            Kind::Tutorial | Kind::Expert => Quorum::None,
         }
     }
 
@@ -272,7 +272,7 @@ impl Contender {
     pub(crate) fn timeout(&self) -> Duration {
         match self.kind {
             // Three intervals, the skew time, and the interval of the check script.
-            Kind::Post => Duration::from_secs(9),
+            Kind::Tutorial => Duration::from_secs(9),
             // The lease and the kernel's delay.
             Kind::Chinthe { .. } => self.hang_timeout + Duration::from_millis(4250),
             Kind::Expert => Duration::from_secs(3).max(self.interval * 6),

@@ -48,7 +48,7 @@ pub(crate) fn missing_for_all() -> Option<String> {
 pub(crate) fn missing_for(contender: &Contender) -> Option<String> {
     let programs: &[(&str, &str)] = match contender.kind {
         Kind::Chinthe { .. } => return refused(contender),
-        Kind::Post => &[KEEPALIVED, HAPROXY, UNSHARE, ("killall", "psmisc")],
+        Kind::Tutorial => &[KEEPALIVED, HAPROXY, UNSHARE, ("killall", "psmisc")],
         Kind::Expert => &[KEEPALIVED, HAPROXY, UNSHARE],
     };
     if !rustix::process::geteuid().is_root() {

@@ -18,7 +18,7 @@ const FAULTS: [(&str, &str); 6] = [
 /// The charted contenders with their titles and colours.
 const CONTENDERS: [(&str, &str, &str); 3] = [
     (
-        "post",
+        "tutorial",
         "keepalived + haproxy, tutorial, interval 2 s",
         "#c3cad2",
     ),

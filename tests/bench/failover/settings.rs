@@ -14,9 +14,9 @@ pub(crate) struct Files {
     pub(crate) haproxy: String,
 }
 
-const POST_HA1: &str = include_str!("../../fixtures/post/keepalived-ha1.conf");
-const POST_HA2: &str = include_str!("../../fixtures/post/keepalived-ha2.conf");
-const POST_HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
+const TUTORIAL_HA1: &str = include_str!("../../fixtures/tutorial/keepalived-ha1.conf");
+const TUTORIAL_HA2: &str = include_str!("../../fixtures/tutorial/keepalived-ha2.conf");
+const TUTORIAL_HAPROXY: &str = include_str!("../../fixtures/tutorial/haproxy.cfg");
 
 /// Whether health checks and connections have the programs' usual times. Timeouts of 50 ms don't
 /// suit stalled nodes, and the checks of 32 nodes every 100 ms would be most of the machine's load.
@@ -27,13 +27,18 @@ fn has_usual_checks(fault: Fault) -> bool {
 /// The files of a node, numbered from 0. `None` for chinthe.
 pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<Files> {
     match contender.kind {
-        Kind::Post => {
+        Kind::Tutorial => {
             // With the typographic quotes of the original, keepalived doesn't find the command and
             // never checks haproxy.
-            let keepalived = if node == 0 { POST_HA1 } else { POST_HA2 }.replace(['“', '”'], "\"");
+            let keepalived = if node == 0 {
+                TUTORIAL_HA1
+            } else {
+                TUTORIAL_HA2
+            }
+            .replace(['“', '”'], "\"");
             Some(Files {
                 keepalived,
-                haproxy: POST_HAPROXY.into(),
+                haproxy: TUTORIAL_HAPROXY.into(),
             })
         }
         Kind::Expert => {

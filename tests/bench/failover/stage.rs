@@ -103,7 +103,7 @@ impl Stage {
         let since = Instant::now();
         pause(NOISE);
         let lab = self.cluster.lab();
-        if contender.kind != Kind::Post {
+        if contender.kind != Kind::Tutorial {
             // These nodes use unicast, which the capture doesn't see.
             await_beat(
                 lab.machine("web1")?,

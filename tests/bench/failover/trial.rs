@@ -127,7 +127,7 @@ impl Trial {
         match self.fault {
             Fault::Freeze | Fault::FreezeBoth => exactly(FROZEN),
             Fault::CutOff => match self.contender.kind {
-                Kind::Post | Kind::Expert => Watch::exactly(most),
+                Kind::Tutorial | Kind::Expert => Watch::exactly(most),
                 Kind::Chinthe { .. } => exactly(self.contender.hang_timeout + CUT_OFF),
             },
             Fault::Loss => exactly(LOSSY),
@@ -144,7 +144,7 @@ impl Trial {
                 most: most * 2,
             },
             Fault::Restart => match self.contender.kind {
-                Kind::Post => Watch::exactly(most),
+                Kind::Tutorial => Watch::exactly(most),
                 Kind::Expert | Kind::Chinthe { .. } => Watch {
                     least: RESTARTED,
                     most: most.max(RESTARTED),
@@ -178,11 +178,11 @@ impl Trial {
                 | Fault::StallsPowerOff,
                 _,
             ) => return None,
-            (Fault::CutOff, Kind::Post) => HEALED_SLOWLY,
+            (Fault::CutOff, Kind::Tutorial) => HEALED_SLOWLY,
             (Fault::CutOff, Kind::Expert) => HEALED_EXPERTLY,
             (Fault::CutOff, Kind::Chinthe { .. }) => HEALED,
             // Longer than the interval of the check script.
-            (_, Kind::Post) => self.contender.timeout(),
+            (_, Kind::Tutorial) => self.contender.timeout(),
             (_, Kind::Expert | Kind::Chinthe { .. }) => AT_HOME,
         };
         Some(Watch {
@@ -204,7 +204,7 @@ impl Trial {
                 | Fault::StallsPowerOff,
                 _,
             )
-            | (_, Kind::Post) => 20,
+            | (_, Kind::Tutorial) => 20,
             (Fault::Freeze | Fault::FreezeBoth, _) => 10,
             _ if self.contender.is_fast() => 2,
             _ => 4,
@@ -245,7 +245,7 @@ impl Trial {
         // The usual maximum.
         let longest = Some(Company::All(Fault::Loss));
         match (self.contender.kind, self.fault) {
-            (Kind::Post, _) | (Kind::Expert, Fault::CutOff) => fault.or(longest),
+            (Kind::Tutorial, _) | (Kind::Expert, Fault::CutOff) => fault.or(longest),
             (Kind::Expert | Kind::Chinthe { .. }, _) => fault,
         }
     }

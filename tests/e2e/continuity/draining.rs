@@ -44,7 +44,7 @@ const CONNECTIONS: usize = 20;
 
 fn start(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     Ok(Scene::of(
-        scene::post(sandbox).config(ConfigSource::Proxied),
+        scene::default_cluster(sandbox).config(ConfigSource::Proxied),
     )?)
 }
 
@@ -198,7 +198,7 @@ fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
 fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(3)
         .config(ConfigSource::Proxied)
         .without_daemons()
@@ -298,12 +298,12 @@ fn no_new_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Ou
 
 fn no_forwarded_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
     move_under_load(Scene::of(
-        scene::post(sandbox).config(ConfigSource::Kernel),
+        scene::default_cluster(sandbox).config(ConfigSource::Kernel),
     )?)
 }
 
 fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox) -> Outcome {
-    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     scene.client.finish();
     move_while_half_open(&scene)
 }
@@ -311,7 +311,7 @@ fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox
 fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     scene.client.finish();
     let client = scene.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;

@@ -86,7 +86,10 @@ const UDP: &str = "protocol = 'udp'";
 const REPEAT: Duration = Duration::from_millis(100);
 
 fn run(sandbox: Sandbox, mode: &'static str, scenarios: &[(&str, Scenario)]) -> Outcome {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let node = lab.node("ha1")?;
     std::fs::write(node.config(), cluster())?;
     node.start()?;

@@ -226,7 +226,7 @@ type Fates = Vec<((&'static str, Program), [Fate; 2])>;
 impl Cluster {
     /// Returns when ha1 holds the VIP.
     fn start(sandbox: Sandbox, host: Host) -> Result<Self, Box<dyn Error>> {
-        let builder = scene::post(sandbox)
+        let builder = scene::default_cluster(sandbox)
             .backends(4)
             .config(ConfigSource::Text(CONFIG.into()));
         let lab = builder.without_daemons().start()?;

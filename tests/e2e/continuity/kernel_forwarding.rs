@@ -19,7 +19,7 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
@@ -65,7 +65,7 @@ const LONGEST_STALL: Duration = Duration::from_secs(2);
 
 fn start(sandbox: Sandbox, nodes: usize) -> Result<Scene, Box<dyn std::error::Error>> {
     Ok(Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .nodes(nodes)
             .config(ConfigSource::Kernel),
     )?)
@@ -167,7 +167,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(nodes)
         .config(ConfigSource::Kernel)
         .without_daemons()
@@ -522,7 +522,11 @@ fn a_rule_that_translates_first_and_a_backend_on_a_node_are_named(sandbox: Sandb
 fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Proxied))?;
+    let mut scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Proxied),
+    )?;
     scene.client.finish();
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
@@ -566,8 +570,10 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
 fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'closing'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene =
-        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
+    )?;
     let web1 = scene.lab.machine("web1")?;
     let client = scene.lab.machine("client")?;
     // A reset does not end TIME_WAIT then.
@@ -603,8 +609,10 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
 fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene =
-        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
+    )?;
     let web1 = scene.lab.machine("web1")?;
     let listener = web1
         .namespace()

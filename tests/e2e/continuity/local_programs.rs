@@ -72,7 +72,7 @@ impl Cluster {
              priority = {{ ha1 = 110 }}\npreempt_damping = false\n{options}"
         );
         install(CHINTHE)?;
-        let builder = scene::post(sandbox)
+        let builder = scene::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
             .config(ConfigSource::Text(text));

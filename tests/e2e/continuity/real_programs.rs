@@ -203,7 +203,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     install(CHINTHE)?;
-    let builder = scene::post(sandbox)
+    let builder = scene::default_cluster(sandbox)
         .program(INSTALLED)
         .config(ConfigSource::Text(CONFIG.into()));
     let lab = &builder.without_daemons().start()?;
@@ -268,7 +268,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         (format!("{name}.conf"), text)
     });
     let imported = chinthe_import::import(&files, &[], "")?;
-    let builder = scene::post(sandbox).config(ConfigSource::Text(imported.toml));
+    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(imported.toml));
     let lab = builder.without_daemons().start()?;
     for node in lab.nodes() {
         let file = node.machine().run_directory().join("mosquitto.conf");

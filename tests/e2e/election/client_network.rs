@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Client, ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, POST, WAIT_TIMEOUT, holder};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s).heavy(),
@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(3);
 
 /// Starts two nodes. Returns when ha1 holds the VIP and the client is served.
 pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
-    let text = POST.replace("192.168.56.69", &VIP.to_string());
+    let text = DEFAULT_CONFIG.replace("192.168.56.69", &VIP.to_string());
     let text = text.replace(
         "interface = \"eth1\"",
         &format!("interface = \"{INTERFACE}\""),
@@ -29,7 +29,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
         text.contains(&VIP.to_string()) && text.contains(INTERFACE),
         "{text}"
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;

@@ -9,7 +9,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_none;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -21,10 +21,10 @@ pub(super) const TESTS: &[Test] = &[
 fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome {
     let text = format!(
         "[cluster]\nname = 'myweb'\nseeds = []\n{}",
-        &POST[POST.find("[[vip]]").ok_or("no VIP")?..]
+        &DEFAULT_CONFIG[DEFAULT_CONFIG.find("[[vip]]").ok_or("no VIP")?..]
     );
     let scene = Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .nodes(3)
             .config(ConfigSource::Text(text)),
     )?;
@@ -39,7 +39,7 @@ fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome
 }
 
 fn nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes(sandbox: Sandbox) -> Outcome {
-    let mut text = POST.to_owned();
+    let mut text = DEFAULT_CONFIG.to_owned();
     for host in 110..150 {
         write!(
             text,
@@ -50,7 +50,7 @@ fn nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes(sandbox: Sandbo
             "priority = {{ ha1 = 101 }}\nadvertisement_interval = '500ms'"
         )?;
     }
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
@@ -73,9 +73,9 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
 ) -> Outcome {
     let text = format!(
         "[cluster]\nname = 'myweb'\nseeds = ['ha1', 'ha2']\n{}",
-        &POST[POST.find("[[vip]]").ok_or("no VIP")?..]
+        &DEFAULT_CONFIG[DEFAULT_CONFIG.find("[[vip]]").ok_or("no VIP")?..]
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;

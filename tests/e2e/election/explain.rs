@@ -69,7 +69,7 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
 }
 
 fn the_second_node_of_the_explanation_takes_over(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
     let ha2 = scene.node("ha2")?;
     ha2.command().args(["move", "vi_1", "ha3"]).succeed()?;
     let has_order = |text: String| {

@@ -24,7 +24,7 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    Scene::of(scene::post(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
+    Scene::of(scene::default_cluster(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
 }
 
 /// Restores ha1 and waits until it holds the VIP. Only requests that were in flight may fail.

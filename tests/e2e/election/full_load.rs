@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
 use crate::support::harness::{Outcome, Test, endurance, test_fn};
-use crate::support::scene::{self, POST, Scene, VIP, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, sum};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(a_holder_at_full_load_misses_no_advertisement)
     .within(Duration::from_secs(900))
@@ -23,8 +23,8 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     let seconds = endurance()?.as_secs();
     let service = "\n[[service]]\nname = \"flood\"\nlisten = [\"0.0.0.0:81\"]\n\
                    [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:81\"\n";
-    let config = ConfigSource::Text(format!("{POST}{service}"));
-    let lab = scene::post(sandbox)
+    let config = ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"));
+    let lab = scene::default_cluster(sandbox)
         .config(config)
         .without_daemons()
         .start()?;

@@ -6,7 +6,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, has_address};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     two_vips_on_two_interfaces_move_together_for_every_reason
@@ -19,8 +19,9 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
     let second = format!(
         "name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}"
     );
-    let text = format!("{POST}[[vip]]\n{second}").replace("[[vip]]", "[[vip]]\ngroup = 'web'");
-    let lab = scene::post(sandbox)
+    let text =
+        format!("{DEFAULT_CONFIG}[[vip]]\n{second}").replace("[[vip]]", "[[vip]]\ngroup = 'web'");
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;

@@ -51,7 +51,7 @@ fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Ou
 }
 
 fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
     // The commands run on a node that is neither the old nor the new holder.
     let ha3 = scene.node("ha3")?;
     assert_eq!(

@@ -78,7 +78,7 @@ fn the_holder_alone_has_the_address_and_announces_it(sandbox: Sandbox) -> Outcom
 
 fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
     // Without the usual client, because every request is counted.
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
@@ -218,7 +218,7 @@ fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
 }
 
 fn every_metric_is_there_from_the_start(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
     let mut text = String::new();
@@ -311,7 +311,9 @@ fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
 }
 
 fn daemon_and_guard_are_called_chinthe(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).config(ConfigSource::Default).start()?;
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Default)
+        .start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("both names", WAIT_TIMEOUT, || {
         ha1.is_named().unwrap_or(false)

@@ -12,7 +12,7 @@ use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
@@ -43,8 +43,8 @@ backend = [{ name = 'web1', address = '192.168.56.11:53' }]
 
 /// Starts two nodes, and waits until the backup has checked all services.
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::post(sandbox)
-        .config(ConfigSource::Text([POST, SERVICES].concat()))
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text([DEFAULT_CONFIG, SERVICES].concat()))
         .start()?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("three path checks", WAIT_TIMEOUT, || {
@@ -252,8 +252,8 @@ fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(
 ) -> Outcome {
     let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
-    let lab = scene::post(sandbox)
-        .config(ConfigSource::Text([POST, service].concat()))
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text([DEFAULT_CONFIG, service].concat()))
         .start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;

@@ -30,7 +30,7 @@ fn start(sandbox: Sandbox, more: &str) -> Result<Scene, LabError> {
     let seeds = [SEED, "192.168.56.22", "192.168.56.23"];
     let text = file(&seeds, "500ms", &format!("{MAJORITY}{more}"));
     Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .nodes(3)
             .config(ConfigSource::Text(text)),
     )

@@ -144,7 +144,7 @@ fn the_cluster_recovers_from_commands_and_faults_in_pairs(sandbox: Sandbox) -> O
     let settings = Settings::choose(&mut random, seed.is_multiple_of(2));
     eprintln!("seed {seed}: {settings:?}");
     install(CHINTHE)?;
-    let builder = scene::post(sandbox)
+    let builder = scene::default_cluster(sandbox)
         .program(INSTALLED)
         .nodes(settings.nodes)
         .backends(3);

@@ -18,8 +18,8 @@ const VIPS: usize = 6;
 
 /// The configuration: six VIPs, one with two addresses, on equal nodes.
 fn text() -> String {
-    let post = file(&[SEED, "192.168.56.22", "192.168.56.23"], "500ms", "");
-    let (head, rest) = post.split_once("[[vip]]").expect("it has one");
+    let one_vip = file(&[SEED, "192.168.56.22", "192.168.56.23"], "500ms", "");
+    let (head, rest) = one_vip.split_once("[[vip]]").expect("it has one");
     let (_, services) = rest.split_once("[[service]]").expect("it has one");
     let mut text = head.to_owned();
     for number in 1..=VIPS {
@@ -81,7 +81,7 @@ fn moved(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) ->
 }
 
 fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(3)
         .config(ConfigSource::Text(text()))
         .start()?;

@@ -8,7 +8,7 @@ use chinthe_lab::{ConfigSource, LabError, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
@@ -17,14 +17,15 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn config(check: &str, weight: i16) -> String {
-    POST.replace(
-        "service = \"myweb\", weight = 2",
-        &format!("check = 'it', weight = {weight}"),
-    )
-    .replace(
-        "[[vip]]",
-        &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"),
-    )
+    DEFAULT_CONFIG
+        .replace(
+            "service = \"myweb\", weight = 2",
+            &format!("check = 'it', weight = {weight}"),
+        )
+        .replace(
+            "[[vip]]",
+            &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"),
+        )
 }
 
 /// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP
@@ -49,7 +50,8 @@ fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabErr
 
 fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
     let check = "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config(check, 2))))?;
+    let scene =
+        Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config(check, 2))))?;
     expect(&scene, "ha1", [103, 102])?;
     fs::write(scene.lab.machine("ha1")?.run_directory().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
@@ -59,7 +61,7 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
     sandbox: Sandbox,
 ) -> Outcome {
     let text = |weight| config("interface = 'eth2'", weight);
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text(-10))))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text(-10))))?;
     expect(&scene, "ha1", [91, 90])?;
     for node in scene.lab.nodes() {
         node.machine().add_interface("eth2")?;
@@ -91,7 +93,7 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
 
 fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     let text = config("file = '/run/chinthe/number'", 2);
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
     expect(&scene, "ha1", [101, 100])?;
     for (node, number, holder, priorities) in [
         ("ha2", 5, "ha2", [101, 110]),

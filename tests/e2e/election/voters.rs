@@ -14,7 +14,7 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{self, with};
 use crate::support::scene::{
-    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, POST, Scene, WAIT_TIMEOUT, has_vip,
+    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -37,7 +37,11 @@ scp() { echo "scp $*"; read -r <&3; }
 
 /// The file of three nodes, without a quorum.
 fn three_nodes() -> String {
-    with(POST, "\n\n[[vip]]", "\nha3 = \"192.168.56.23\"\n\n[[vip]]")
+    with(
+        DEFAULT_CONFIG,
+        "\n\n[[vip]]",
+        "\nha3 = \"192.168.56.23\"\n\n[[vip]]",
+    )
 }
 
 fn with_majority(file: &str) -> String {
@@ -46,7 +50,7 @@ fn with_majority(file: &str) -> String {
 
 /// Starts ha1 to ha3 in a lab with five machines.
 fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Error>> {
-    let builder = scene::post(sandbox).config(ConfigSource::Text(file));
+    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(file));
     let lab = builder.nodes(5).without_daemons().start()?;
     lab.nodes()[..3].iter().try_for_each(Node::start)?;
     Ok(Scene::watch(lab)?)

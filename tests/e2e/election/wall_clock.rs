@@ -76,7 +76,7 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Scene>, Box<dyn Err
         println!("skipped: libfaketime is missing; `apt-get install faketime` has it");
         return Ok(None);
     };
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .environment("LD_PRELOAD", &library)
         .environment("FAKETIME_DONT_FAKE_MONOTONIC", "1")
         .environment("FAKETIME_NO_CACHE", "1")

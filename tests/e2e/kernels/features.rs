@@ -40,7 +40,7 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Kernel)
         .start()?;
@@ -88,7 +88,11 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
 
 /// One node, and a connection that its kernel forwards to a server that echoes.
 fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
-    let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    let mut scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Kernel),
+    )?;
     scene.client.finish();
     let client = scene.lab.machine("client")?.namespace();
     let mut stream = client.within(|| TcpStream::connect((VIP, SESSIONS_PORT)))?;

@@ -29,14 +29,14 @@ pub(super) const TESTS: &[Test] = &[
 const KEEPALIVED: [(&str, &str); 2] = [
     (
         "ha1",
-        include_str!("../../fixtures/post/keepalived-ha1.conf"),
+        include_str!("../../fixtures/tutorial/keepalived-ha1.conf"),
     ),
     (
         "ha2",
-        include_str!("../../fixtures/post/keepalived-ha2.conf"),
+        include_str!("../../fixtures/tutorial/keepalived-ha2.conf"),
     ),
 ];
-const HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
+const HAPROXY: &str = include_str!("../../fixtures/tutorial/haproxy.cfg");
 
 /// keepalived and haproxy on one machine.
 struct OldPair([Child; 2]);
@@ -121,7 +121,7 @@ fn with_old_pair(
             .toml
             .replace("# vrrp", "vrrp"),
     ));
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(3)
         .config(ConfigSource::Text(text))
         .without_daemons()

@@ -59,7 +59,7 @@ fn ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_b
     let haproxy = [("haproxy.cfg".to_owned(), HAPROXY.to_owned())];
     let imported = chinthe_import::import(&keepalived, &haproxy, "")?;
     // Returns when ha1 holds the VIP and serves the client.
-    Scene::of(scene::post(sandbox).config(ConfigSource::Text(imported.toml)))?
+    Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(imported.toml)))?
         .assert_one_answerer();
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, POST, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
@@ -24,7 +24,9 @@ const DOCKER: &str = "iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N 
     iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -j ACCEPT";
 
 fn forwarded() -> String {
-    let (cluster, _) = POST.split_once("[[service]]").expect("it has a service");
+    let (cluster, _) = DEFAULT_CONFIG
+        .split_once("[[service]]")
+        .expect("it has a service");
     format!(
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\nforward = 'kernel'\n\
         backend = [{{ name = 'web1', address = '192.168.56.11:80' }}, {{ name = 'web2', address = '192.168.56.12:80' }}]\n"
@@ -76,7 +78,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
         .replace(", \"192.168.56.22\"", "")
         .replace("ha2 = \"192.168.56.22\"\n", "")
         .replace(", ha2 = 100", "");
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(alone))
         .without_daemons()
@@ -135,7 +137,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
 }
 
 fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(forwarded()))
         .start()?;
     let ha2 = lab.node("ha2")?;
@@ -163,12 +165,12 @@ fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> 
 fn a_reload_names_a_closed_new_port_and_the_status_names_only_its_service(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     let ha1 = lab.node("ha1")?;
     await_none(&lab, &["ha1", "ha2"])?;
     let added = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:5432']\nbackend = [{ name = 'db1', address = '192.168.56.11:80' }]\n";
     for node in lab.nodes() {
-        fs::write(node.config(), format!("{POST}{added}"))?;
+        fs::write(node.config(), format!("{DEFAULT_CONFIG}{added}"))?;
         shell(
             node,
             "nft 'table inet host { chain input { type filter hook input priority 0; tcp dport 0-1023 accept; udp dport 0-65535 accept; \

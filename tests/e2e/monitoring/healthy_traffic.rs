@@ -13,7 +13,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, problems};
 use crate::support::program::Program;
 use crate::support::prometheus::Prometheus;
-use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::servers::{postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
@@ -91,7 +91,7 @@ const CLIENTS: [(&str, &str); 9] = [
 ];
 
 fn config() -> Result<String, &'static str> {
-    let (cluster, _) = POST
+    let (cluster, _) = DEFAULT_CONFIG
         .split_once("track = ")
         .ok_or("no VIP tracks the service")?;
     let services = SERVICES.map(|(name, port, options)| {
@@ -120,7 +120,7 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
     else {
         return Ok(());
     };
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config()?))
         .start()?;
     let directory = lab.logs().join("programs");

@@ -44,7 +44,7 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     // Only for its hub, where the browser runs.
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let holder = Arc::new(AtomicUsize::new(0));
     let token = token(&lab.logs().with_file_name("token"))?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?;

@@ -76,7 +76,8 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
 }
 
 fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
+    let scene =
+        Scene::of(scene::default_cluster(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
@@ -111,7 +112,10 @@ fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
 
 /// A socket that receives log entries in place of systemd's journal.
 fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let socket = Path::new("/run/systemd/journal/socket");
     let directory = socket.parent().ok_or("no directory")?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
 use crate::support::harness::{self, Outcome, Test, test_fn};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
@@ -46,7 +46,7 @@ pub(crate) fn is_installed() -> bool {
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
 fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let token = lab.logs().with_file_name("token");
     fs::write(&token, format!("{TOKEN}\n"))?;
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
@@ -55,7 +55,7 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
         token.display()
     );
     for node in lab.nodes() {
-        fs::write(node.config(), POST.replacen("[[vip]]", &admin, 1))?;
+        fs::write(node.config(), DEFAULT_CONFIG.replacen("[[vip]]", &admin, 1))?;
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;

@@ -17,7 +17,7 @@ use rustix::thread::{set_thread_gid, set_thread_uid};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
@@ -43,8 +43,8 @@ fn operate(node: &Node, words: &[&str]) -> Outcome {
 
 /// Replaces a part of the usual configuration.
 fn with(from: &str, to: &str) -> ConfigSource {
-    assert!(POST.contains(from), "{from}");
-    ConfigSource::Text(POST.replacen(from, to, 1))
+    assert!(DEFAULT_CONFIG.contains(from), "{from}");
+    ConfigSource::Text(DEFAULT_CONFIG.replacen(from, to, 1))
 }
 
 fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbox) -> Outcome {
@@ -90,7 +90,7 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
 }
 
 fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     lab.node("ha1")?.start()?;
     await_problem(&lab, "ha1", "member_missing", &["`ha2` (192.168.56.22)"])?;
     lab.node("ha2")?.start()?;
@@ -105,11 +105,14 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
     // Only ha2 knows the address of the other node.
     let seeds = "seeds = [\"192.168.56.21\", \"192.168.56.22\"]";
     let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
-    assert!(POST.contains(seeds) && POST.contains(nodes), "{POST}");
-    let text = POST
+    assert!(
+        DEFAULT_CONFIG.contains(seeds) && DEFAULT_CONFIG.contains(nodes),
+        "{DEFAULT_CONFIG}"
+    );
+    let text = DEFAULT_CONFIG
         .replace(seeds, "seeds = [\"192.168.56.21\"]")
         .replace(nodes, "");
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
@@ -152,7 +155,7 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
 
 fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
     let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(with(nodes, ""))
         .without_daemons()
         .start()?;
@@ -171,12 +174,12 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
     let track = "track = [{ service = \"myweb\", weight = 2 }";
     let check = "[[check]]\nname = \"disk\"\ncommand = [\"/bin/sh\", \"-c\", \"exit $(cat /run/chinthe/result || echo 0)\"]\n\
                  interval = \"200ms\"\nfall = 2\nrise = 1\n\n[[vip]]";
-    let text = POST.replace(
+    let text = DEFAULT_CONFIG.replace(
         track,
         &format!("{track}, {{ check = \"disk\", weight = -10 }}"),
     );
     let text = text.replacen("[[vip]]", check, 1);
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     scene
         .lab
@@ -235,7 +238,7 @@ fn messages_that_arrive_in_one_direction_only_are_reported(sandbox: Sandbox) -> 
 fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let listen = "listen = [\"0.0.0.0:80\"]";
     let config = with(listen, &format!("{listen}\nmax_connections = 6"));
-    let lab = scene::post(sandbox).config(config).start()?;
+    let lab = scene::default_cluster(sandbox).config(config).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?.namespace();
     let open =
@@ -259,7 +262,7 @@ fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbo
         "interval = \"2s\", fall = 3",
         "interval = \"200ms\", fall = 2",
     );
-    let lab = scene::post(sandbox).config(config).start()?;
+    let lab = scene::default_cluster(sandbox).config(config).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let daemon = lab.node("ha1")?.daemon()?;
     let is_free =
@@ -321,7 +324,10 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
     let scene = scene::start(sandbox)?;
     let ha2 = scene.node("ha2")?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
-    fs::write(ha2.config(), POST.replace("interface", "interfaces"))?;
+    fs::write(
+        ha2.config(),
+        DEFAULT_CONFIG.replace("interface", "interfaces"),
+    )?;
     ha2.reload()?;
     for node in ["ha1", "ha2"] {
         await_problem(
@@ -331,7 +337,7 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
             &["`ha2`", "unknown key `interfaces`"],
         )?;
     }
-    fs::write(ha2.config(), POST)?;
+    fs::write(ha2.config(), DEFAULT_CONFIG)?;
     ha2.reload()?;
     await_none(&scene.lab, &["ha1", "ha2"])
 }
@@ -339,8 +345,10 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
 fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
                    backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
-    let scene =
-        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
+    )?;
     let ha1 = scene.node("ha1")?;
     let mut clients = Vec::new();
     let is_full =
@@ -386,7 +394,7 @@ fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sand
 }
 
 fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;

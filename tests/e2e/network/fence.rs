@@ -34,7 +34,7 @@ fn is_fenced(lab: &Lab, node: &str) -> Result<bool, LabError> {
 
 /// Waits until the fence is on at both nodes. These tests need a kernel that supports it.
 fn fenced(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
-    fenced_as(sandbox, scene::POST)
+    fenced_as(sandbox, scene::DEFAULT_CONFIG)
 }
 
 fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error::Error>> {
@@ -88,8 +88,9 @@ fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome
 
 fn a_short_hang_has_no_effect(sandbox: Sandbox) -> Outcome {
     // The VIP returns each time.
-    let config = scene::POST.replacen("[[vip]]\n", "[[vip]]\npreempt_damping = false\n", 1);
-    assert_ne!(config, scene::POST);
+    let config =
+        scene::DEFAULT_CONFIG.replacen("[[vip]]\n", "[[vip]]\npreempt_damping = false\n", 1);
+    assert_ne!(config, scene::DEFAULT_CONFIG);
     let scene = fenced_as(sandbox, &config)?;
     for millis in [50, 250, 400, 1000] {
         scene.node("ha1")?.stop_both()?;
@@ -163,7 +164,7 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     if !harness::is_installed("nft", "nftables") {
         return Ok(());
     }
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let rules = "add table ip strict; \
         add chain ip strict output { type filter hook output priority 0; }; \
         add rule ip strict output udp dport 7781 drop";

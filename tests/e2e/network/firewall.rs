@@ -80,7 +80,7 @@ fn assert_all_survive(sessions: Sessions) {
 }
 
 fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
     let mut monitor = ha1
         .machine()
@@ -125,7 +125,7 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
 }
 
 fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
@@ -150,7 +150,11 @@ fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbo
 }
 
 fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Kernel),
+    )?;
     let ha1 = scene.node("ha1")?;
     let began = Instant::now();
     change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
@@ -177,7 +181,11 @@ fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox)
 }
 
 fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .nodes(1)
+            .config(ConfigSource::Kernel),
+    )?;
     let ha1 = scene.node("ha1")?;
     let kernel = file(ha1)?;
     let proxy = with(&kernel, "\"kernel\"", "'proxy'");
@@ -215,7 +223,7 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
 }
 
 fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
     let saved = save_rules(&scene.lab, ha1)?;
     let await_removal = || {
@@ -248,7 +256,7 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
 }
 
 fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
@@ -289,7 +297,7 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
 fn an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_reset(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let is_reported_by = |node: &Node| {
@@ -350,7 +358,7 @@ fn counter(machine: &Machine, line: &str, name: &str) -> Result<u64, Box<dyn Err
 }
 
 fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> Outcome {
-    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     scene.client.finish();
     let ha1 = scene.lab.machine("ha1")?;
     let sender = scene.lab.machine("web1")?;

@@ -10,7 +10,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, has_address, has_vip};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_address, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay),
@@ -41,7 +41,7 @@ fn await_removal(lab: &Lab, node: &str) -> Outcome {
 fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha2 = lab.machine("ha2")?;
     // The kernel removes the other addresses of a subnet together with the first one.
     ha2.remove_address(ha2.address())?;
@@ -96,7 +96,7 @@ fn echo(client: &mut TcpStream, server: &mut TcpStream) -> Result<(), Box<dyn Er
 }
 
 fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.machine("ha1")?;
     add_vip(ha1)?;
     host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
@@ -125,9 +125,9 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
 
 fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     let vip = Ipv4Addr::new(203, 0, 113, 10);
-    let config = POST.replace(&format!("\"{VIP}\""), &format!("\"{vip}/24\""));
-    assert_ne!(config, POST);
-    let lab = scene::post(sandbox)
+    let config = DEFAULT_CONFIG.replace(&format!("\"{VIP}\""), &format!("\"{vip}/24\""));
+    assert_ne!(config, DEFAULT_CONFIG);
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
@@ -155,8 +155,8 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
-    let config = POST.replace(&format!("\"{VIP}\""), "\"203.0.113.10\"");
-    let lab = scene::post(sandbox)
+    let config = DEFAULT_CONFIG.replace(&format!("\"{VIP}\""), "\"203.0.113.10\"");
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .start()?;
     await_listed(

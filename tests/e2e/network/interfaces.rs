@@ -8,7 +8,9 @@ use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, POST, Scene, WAIT_TIMEOUT, has_address, has_vip, sum};
+use crate::support::scene::{
+    self, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, has_address, has_vip, sum,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
@@ -145,7 +147,10 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
 }
 
 fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
     ha1.machine().remove_address(address)?;
@@ -172,9 +177,9 @@ const IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 /// A VIP with an IPv4 and an IPv6 address.
 fn start_with_both(sandbox: Sandbox) -> Result<Scene, LabError> {
     let addresses = format!("addresses = [\"192.168.56.69\", \"{IPV6_VIP}\"]");
-    let text = POST.replace("address = \"192.168.56.69\"", &addresses);
+    let text = DEFAULT_CONFIG.replace("address = \"192.168.56.69\"", &addresses);
     assert!(text.contains(&addresses));
-    Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))
+    Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))
 }
 
 fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {

@@ -6,7 +6,9 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, FAILOVER, POST, Scene, WAIT_TIMEOUT, has_address, sum};
+use crate::support::scene::{
+    self, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, has_address, sum,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_moves_whatever_happens_to_its_holder_and_comes_home),
@@ -24,7 +26,7 @@ fn target() -> SocketAddr {
 
 /// The default configuration with these addresses for its VIP.
 fn with_addresses(addresses: &str) -> ConfigSource {
-    let text = POST
+    let text = DEFAULT_CONFIG
         .replace(
             "address = \"192.168.56.69\"",
             &format!("addresses = [{addresses}]"),
@@ -135,7 +137,7 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
 }
 
 fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcome {
-    let builder = scene::post(sandbox)
+    let builder = scene::default_cluster(sandbox)
         .config(with_addresses("\"fd56::69/64\""))
         .without_daemons();
     let lab = builder.start()?;

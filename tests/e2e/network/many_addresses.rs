@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
@@ -66,8 +66,8 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         "addresses = [\"192.168.56.69\"{}]",
         addresses.collect::<String>()
     );
-    let config = POST.replace("address = \"192.168.56.69\"", &addresses);
-    assert_ne!(config, POST);
+    let config = DEFAULT_CONFIG.replace("address = \"192.168.56.69\"", &addresses);
+    assert_ne!(config, DEFAULT_CONFIG);
     let lab = scene::with_short_hang_timeout(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
@@ -93,7 +93,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
 fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sandbox) -> Outcome {
     const SERVICES: usize = 260;
     const IN_LAST: usize = 520;
-    let mut config = POST.to_owned();
+    let mut config = DEFAULT_CONFIG.to_owned();
     for number in 1..=SERVICES {
         let port = 2000 + number;
         write!(
@@ -107,7 +107,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
             )?;
         }
     }
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -127,7 +127,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
 }
 
 fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox) -> Outcome {
-    let mut config = POST.to_owned();
+    let mut config = DEFAULT_CONFIG.to_owned();
     for number in 0..MANY - 1 {
         let address = format!("10.1.{}.{}", number / 200, 1 + number % 200);
         write!(
@@ -136,7 +136,7 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
              priority = {{ ha1 = 101, ha2 = 100 }}\ntrack = [{{ service = \"myweb\", weight = 2 }}]\n"
         )?;
     }
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let held = |node: &str| {
         let output = scene
             .lab

@@ -9,7 +9,7 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, TARGET, T
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, WAIT_TIMEOUT, holder};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder),
@@ -46,9 +46,9 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
     sandbox: Sandbox,
 ) -> Outcome {
     let addresses = format!("addresses = ['{}/24', '{TARGET_IPV6}/64']", TARGET.ip());
-    let text = POST.replace(&format!("address = \"{}\"", TARGET.ip()), &addresses);
+    let text = DEFAULT_CONFIG.replace(&format!("address = \"{}\"", TARGET.ip()), &addresses);
     let text = text.replace("\"0.0.0.0:80\"", "'0.0.0.0:80', '[::]:80'");
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
@@ -97,8 +97,8 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
 fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
     sandbox: Sandbox,
 ) -> Outcome {
-    let text = POST.replace("interface = \"eth1\"", "interface = 'eth2'");
-    let lab = scene::post(sandbox)
+    let text = DEFAULT_CONFIG.replace("interface = \"eth1\"", "interface = 'eth2'");
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;

@@ -7,7 +7,7 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, with};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
@@ -18,7 +18,7 @@ pub(super) const TESTS: &[Test] = &[
 fn config() -> String {
     let vip = "addresses = ['192.168.56.69', '203.0.113.10/29', '2001:db8:1::10/64']\n\
                routes = [{ to = '198.51.100.0/24', via = '203.0.113.9' }, { to = 'default', via = '2001:db8:1::1' }]";
-    with(POST, "address = \"192.168.56.69\"", vip)
+    with(DEFAULT_CONFIG, "address = \"192.168.56.69\"", vip)
 }
 
 /// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and `2001:db8:2::7` to a
@@ -42,7 +42,8 @@ fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
 }
 
 fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -> Outcome {
-    let Scene { lab, .. } = &Scene::of(scene::post(sandbox).config(ConfigSource::Text(config())))?;
+    let Scene { lab, .. } =
+        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config())))?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let await_move = |from, to| {
@@ -59,7 +60,8 @@ fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -
 fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Scene { lab, .. } = &Scene::of(scene::post(sandbox).config(ConfigSource::Text(config())))?;
+    let Scene { lab, .. } =
+        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config())))?;
     let ha1 = lab.node("ha1")?;
     change(ha1, &with(&config(), "198.51.100.0", "198.51.101.0"))?;
     await_routes(lab, ha1, [false, true, true])?;

@@ -12,7 +12,7 @@ use crate::support::active_cluster::Cluster;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_holder_has_the_listed_rules_at_rest_and_while_it_drains).rewrites_packets(),
@@ -186,7 +186,7 @@ fn kernel_forwarding_has_the_listed_rules(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_shared_port_has_the_listed_rules(sandbox: Sandbox) -> Outcome {
-    let text = POST.replace("0.0.0.0:80\"]", "0.0.0.0:80\"]\nshare_port = true");
+    let text = DEFAULT_CONFIG.replace("0.0.0.0:80\"]", "0.0.0.0:80\"]\nshare_port = true");
     one_node(sandbox, ConfigSource::Text(text), "shared-port")
 }
 
@@ -194,6 +194,6 @@ fn one_node(sandbox: Sandbox, config: ConfigSource, name: &str) -> Outcome {
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(config))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
     check(&scene.lab, "ha1", name)
 }

@@ -10,7 +10,7 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
@@ -33,7 +33,7 @@ fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
 }
 
 fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
     let nodes = scene.lab.nodes();
     let ha1 = scene.node("ha1")?;
     let ha3 = scene.node("ha3")?;
@@ -41,11 +41,12 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     let file = |weight: u16| {
-        POST.replace(
-            "name = \"web1\"",
-            &format!("name = \"web1\"\nweight = {weight}"),
-        )
-        .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
+        DEFAULT_CONFIG
+            .replace(
+                "name = \"web1\"",
+                &format!("name = \"web1\"\nweight = {weight}"),
+            )
+            .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
     };
     let write_all = |weight| {
         nodes
@@ -71,7 +72,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     drop(other_program);
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
     assert_refused("unknown key `mistake`")?;
-    fs::write(ha3.config(), POST)?;
+    fs::write(ha3.config(), DEFAULT_CONFIG)?;
     assert_refused("ssh ha3 sudo tee /etc/chinthe/chinthe.toml <")?;
     fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
     assert_refused("its configuration file differs")?;
@@ -131,7 +132,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     ha1.start()?;
@@ -148,7 +149,7 @@ fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sa
 }
 
 fn with_ha3(address: &str) -> String {
-    POST.replace(
+    DEFAULT_CONFIG.replace(
         "[cluster.nodes]\n",
         &format!("[cluster.nodes]\nha3 = '{address}'\n"),
     )
@@ -166,7 +167,7 @@ fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {
 /// Three nodes. ha3 dies, and the others reload to `text`.
 fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn Error>> {
     let file = ConfigSource::Text(with_ha3("192.168.56.23"));
-    let scene = Scene::of(scene::post(sandbox).nodes(3).config(file))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3).config(file))?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
@@ -181,7 +182,7 @@ fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn
 }
 
 fn a_dead_node_does_not_prevent_its_removal(sandbox: Sandbox) -> Outcome {
-    let scene = reload_beside_dead_ha3(sandbox, POST)?;
+    let scene = reload_beside_dead_ha3(sandbox, DEFAULT_CONFIG)?;
     let ha1 = scene.node("ha1")?;
     // Now neither the running nor the new file has ha3, but it is still a member.
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));

@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, CHINTHE, POST};
+use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width),
@@ -174,15 +174,15 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
     let file = sandbox.directory().join("file.json");
     fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
-        (POST.to_owned(), true),
+        (DEFAULT_CONFIG.to_owned(), true),
         (chinthe_config::example(), true),
-        (POST.replace("balance =", "balanse ="), false),
-        (POST.replace("roundrobin", "round"), false),
-        (POST.replace("ha1 = 101", "ha1 = 300"), false),
-        (POST.replace("\"100ms\"", "\"100\""), false),
-        (POST.replace("interface = \"eth1\"", ""), false),
+        (DEFAULT_CONFIG.replace("balance =", "balanse ="), false),
+        (DEFAULT_CONFIG.replace("roundrobin", "round"), false),
+        (DEFAULT_CONFIG.replace("ha1 = 101", "ha1 = 300"), false),
+        (DEFAULT_CONFIG.replace("\"100ms\"", "\"100\""), false),
+        (DEFAULT_CONFIG.replace("interface = \"eth1\"", ""), false),
         (
-            POST.replace("interface = \"eth1\"", "announce = \"route\""),
+            DEFAULT_CONFIG.replace("interface = \"eth1\"", "announce = \"route\""),
             true,
         ),
     ] {

@@ -13,7 +13,7 @@ use crate::election::wall_clock;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, has_vip, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
@@ -32,7 +32,7 @@ pub(super) const TESTS: &[Test] = &[
 
 /// Two nodes without running daemons.
 fn prepare(sandbox: Sandbox) -> Result<Lab, LabError> {
-    scene::post(sandbox).without_daemons().start()
+    scene::default_cluster(sandbox).without_daemons().start()
 }
 
 /// Runs a command on a node. Returns its exit status and its output.
@@ -70,10 +70,10 @@ fn assert_finds(lab: &Lab, status: i32, level: &str, words: &str) -> Outcome {
 }
 
 fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
-    assert!(POST.contains(from), "{from}");
+    assert!(DEFAULT_CONFIG.contains(from), "{from}");
     Ok(fs::write(
         lab.node("ha1")?.config(),
-        POST.replace(from, to),
+        DEFAULT_CONFIG.replace(from, to),
     )?)
 }
 
@@ -350,7 +350,7 @@ fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
     // A copy of ha1 that was given another address.
     fs::write(
         ha2.config(),
-        POST.replace(
+        DEFAULT_CONFIG.replace(
             "ha1 = \"192.168.56.21\"\nha2 =",
             "ha2 = \"192.168.56.21\"\nha1 =",
         ),

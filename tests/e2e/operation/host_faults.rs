@@ -49,7 +49,7 @@ fn crash_and_take_port<T: Send>(
 fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || TcpListener::bind("0.0.0.0:80"))?;
     await_problem(
@@ -78,7 +78,7 @@ fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
 }
 
 fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
     scene.lab.wait_for("the error", WAIT_TIMEOUT, || {
@@ -92,7 +92,7 @@ fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: San
 }
 
 fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
     scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
@@ -107,7 +107,10 @@ fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) ->
 fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let (_stopped_reader, mut full_pipe) = io::pipe()?;
     full_pipe.write_all(&vec![b'\n'; rustix::pipe::fcntl_getpipe_size(&full_pipe)?])?;
@@ -142,7 +145,7 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
 }
 
 fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let processes =
         || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);

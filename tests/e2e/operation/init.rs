@@ -44,7 +44,7 @@ fn init(node: &Node, arguments: &str) -> Command {
 }
 
 fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let [config, secret] = files(ha1);
@@ -99,7 +99,7 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
 }
 
 fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha2 = lab.node("ha2")?;
     for (right, wrong, expected) in [
         ("56.69", "56.699", "`192.168.56.699`"),
@@ -120,7 +120,7 @@ fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome
 }
 
 fn the_first_node_uses_a_given_secret_and_keeps_no_other_one(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let [config, secret] = files(ha1);
     let given = lab.logs().join("given");
@@ -144,7 +144,7 @@ fn the_first_node_uses_a_given_secret_and_keeps_no_other_one(sandbox: Sandbox) -
 }
 
 fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let rules = "table inet host { chain input { type filter hook input priority 0; policy drop; \
                  udp dport 7780 accept; tcp dport 8080 accept; }; }";

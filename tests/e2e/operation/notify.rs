@@ -14,7 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, term};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop),
@@ -33,11 +33,11 @@ fn file(node: &Node, name: &str) -> PathBuf {
 /// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to
 /// the file `calls`.
 fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scene, Box<dyn Error>> {
-    let text = POST.replace(
+    let text = DEFAULT_CONFIG.replace(
         "track =",
         &format!("notify = ['/bin/sh', '/run/chinthe/script']\n{options}\ntrack ="),
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -148,9 +148,9 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
 
 /// On the node without clients, each connection that a web server receives is a health check.
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
-    let config = POST.replace("interval = \"2s\"", "interval = \"200ms\"");
-    assert_ne!(config, POST);
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let config = DEFAULT_CONFIG.replace("interval = \"2s\"", "interval = \"200ms\"");
+    assert_ne!(config, DEFAULT_CONFIG);
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha2 = scene.node("ha2")?;
     let address = scene.lab.machine("ha2")?.address();
     let mut at = ["web1", "web2"].map(|web| scene.lab.machine(web).map(Sniffer::at));
@@ -200,8 +200,8 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
 
 fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     // The interval is so long that only an immediate check is in time.
-    let config = POST.replace("interval = \"2s\"", "interval = \"10m\"");
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let config = DEFAULT_CONFIG.replace("interval = \"2s\"", "interval = \"10m\"");
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "up")
@@ -312,13 +312,16 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
 
 /// A daemon whose token file has this mode.
 fn with_token(sandbox: Sandbox, mode: u32) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let path = ha1.config().with_extension("token");
     fs::write(&path, format!("{TOKEN}\n"))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
     let admin = format!("[admin]\ntoken_file = \"{}\"\n\n[[vip]]", path.display());
-    fs::write(ha1.config(), POST.replacen("[[vip]]", &admin, 1))?;
+    fs::write(ha1.config(), DEFAULT_CONFIG.replacen("[[vip]]", &admin, 1))?;
     ha1.start()?;
     Ok(lab)
 }

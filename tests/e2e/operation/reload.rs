@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term, with};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
@@ -316,7 +316,7 @@ fn node_socket(config: &str) -> String {
 }
 
 fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     for node in lab.nodes() {
         // Without `--node`, the name follows from the file.
         node.start_with(|command| {
@@ -390,11 +390,11 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
 
 fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbox) -> Outcome {
     let config = with(
-        POST,
+        DEFAULT_CONFIG,
         "[[vip]]",
         "[[check]]\nname = \"old\"\ncommand = [\"true\"]\ninterval = \"50ms\"\n\n[[vip]]",
     );
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;

@@ -59,7 +59,7 @@ fn a_hundred_reloads_of_vips_and_services_leak_nothing(sandbox: Sandbox) -> Outc
 }
 
 fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;

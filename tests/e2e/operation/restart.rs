@@ -42,7 +42,7 @@ fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
 
 /// Its growth would stall all threads of the daemon during a burst of clients.
 fn the_descriptor_table_is_large_from_the_start(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", scene.node("ha1")?.daemon()?))?;
     let size = status
         .lines()
@@ -186,7 +186,7 @@ fn a_frozen_node_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome 
 
 fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
     // Without the usual client, so that there are no open connections.
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(scene::VIP)?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         arp_monitor.holder().as_deref() == Some("ha1")
@@ -210,8 +210,9 @@ fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
     sandbox: Sandbox,
 ) -> Outcome {
     // By default the node waits for its open connections.
-    let config = scene::POST.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let config =
+        scene::DEFAULT_CONFIG.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     let _idle = scene
         .lab

@@ -13,7 +13,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, WAIT_TIMEOUT, has_vip};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_is_not_there),
@@ -36,7 +36,10 @@ const HOST: i32 = 2;
 
 /// A lab without running daemons.
 fn start(sandbox: Sandbox) -> Result<Lab, chinthe_lab::LabError> {
-    scene::post(sandbox).nodes(1).without_daemons().start()
+    scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()
 }
 
 /// Runs `chinthe run` on ha1. It must end with `status` and an error with a hint that contains all
@@ -85,10 +88,10 @@ fn ended(lab: &Lab) -> Result<usize, chinthe_lab::LabError> {
 
 /// Changes the configuration of ha1.
 fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
-    assert!(POST.contains(from), "{from}");
+    assert!(DEFAULT_CONFIG.contains(from), "{from}");
     Ok(fs::write(
         lab.node("ha1")?.config(),
-        POST.replace(from, to),
+        DEFAULT_CONFIG.replace(from, to),
     )?)
 }
 

@@ -42,7 +42,10 @@ fn await_report(socket: &UnixDatagram, parts: &[&str]) -> Outcome {
 fn the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     fs::write(ha1.config(), fs::read_to_string(ha1.config())? + CHECK)?;
     let path = "/run/notify";

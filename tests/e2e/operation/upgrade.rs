@@ -17,7 +17,9 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term, with};
-use crate::support::scene::{self, CHINTHE, FAILOVER, POST, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{
+    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, backend,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -96,7 +98,7 @@ fn start(
 ) -> Result<(Scene, Instant, u64), Box<dyn Error>> {
     install(CHINTHE)?;
     let scene = Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
             .config(config),
@@ -152,7 +154,7 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
 }
 
 fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     change(
         ha1,
@@ -172,7 +174,7 @@ fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outco
 fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
     let config = with(
-        POST,
+        DEFAULT_CONFIG,
         "[cluster.nodes]\n",
         "quorum = 'majority'\n[cluster.nodes]\nha3 = '192.168.56.23'\n",
     );
@@ -208,7 +210,7 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
 
 fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: Sandbox) -> Outcome {
     let config = with(
-        POST,
+        DEFAULT_CONFIG,
         "interval = \"2s\", fall = 3",
         "interval = \"2s\", fall = 100",
     );
@@ -372,7 +374,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
 }
 
 fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let before = digest(ha1)?;
@@ -394,7 +396,7 @@ fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outco
 }
 
 fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandbox) -> Outcome {
-    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(POST.into()))?;
+    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     // The launcher has to keep the files of a reload, also when it becomes another program.
     let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
@@ -495,7 +497,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
         return Ok(());
     };
     install(&previous)?;
-    let scene = Scene::of(scene::post(sandbox).program(INSTALLED))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).program(INSTALLED))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     install(CHINTHE)?;
@@ -519,7 +521,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
 }
 
 fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     let events = run(ha1, &["events"])?;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
@@ -79,11 +79,11 @@ fn start(
     address: &str,
     records: &[&str],
 ) -> Result<Option<(Scene, NameServer)>, Box<dyn Error>> {
-    let (cluster, _) = POST
+    let (cluster, _) = DEFAULT_CONFIG
         .split_once("[[service.backend]]")
         .ok_or("no backends")?;
     let config = format!("{cluster}[[service.backend]]\nname = \"web\"\naddress = \"{address}\"\n");
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .backends(3)
         .config(ConfigSource::Text(config))
         .without_daemons()

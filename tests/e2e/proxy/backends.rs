@@ -12,7 +12,7 @@ use chinthe_lab::{
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, backend, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, sum};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -37,7 +37,7 @@ fn is(scene: &Scene, node: &str, web: &str, health: &str) -> bool {
 /// Without clients, each connection that a web server receives is a health check. Only one node
 /// runs: when a holder loses a backend, the other nodes check it once more.
 fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let node = lab.node("ha2")?;
     node.start()?;
     let is = |health: &str| backend(node, "web1").is_ok_and(|backend| backend["health"] == health);
@@ -351,8 +351,8 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
 ) -> Outcome {
     const CHECK: Duration = Duration::from_millis(300);
     let slow = "check = { type = \"exec\", command = [\"sleep\", \"0.3\"], ";
-    let config = POST.replace("check = { type = \"tcp\", ", slow);
-    let builder = scene::post(sandbox)
+    let config = DEFAULT_CONFIG.replace("check = { type = \"tcp\", ", slow);
+    let builder = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(config.clone()));
     let lab = builder.without_daemons().start()?;
@@ -401,10 +401,10 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
 }
 
 fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
-    let (one, _) = POST
+    let (one, _) = DEFAULT_CONFIG
         .split_once("\n[[service.backend]]\nname = \"web2\"")
         .ok_or("no web2")?;
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(one.into()))
         .start()?;
@@ -459,8 +459,8 @@ fn fail_each(
     repair: impl Fn(&Lab, &str) -> Result<(), LabError>,
 ) -> Result<Vec<Outage>, Box<dyn Error>> {
     let third = "\n[[service.backend]]\nname = \"web3\"\naddress = \"192.168.56.13:80\"\n";
-    let config = format!("{POST}{third}");
-    let lab = scene::post(sandbox)
+    let config = format!("{DEFAULT_CONFIG}{third}");
+    let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .backends(3)
         .config(ConfigSource::Text(config))

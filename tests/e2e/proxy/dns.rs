@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
 use crate::support::reload::tell;
-use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, backend, holder};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, backend, holder};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -119,12 +119,12 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     }
     let rate = env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?;
     let seconds = endurance()?.as_secs();
-    let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
+    let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;

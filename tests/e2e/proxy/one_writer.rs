@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, WAIT_TIMEOUT, backend, holder, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_primary)
@@ -27,7 +27,9 @@ const PORT: u16 = 5432;
 /// Creates two nodes with the primary on web1 and the backup on web2. Only the backup's server
 /// runs.
 fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
-    let (cluster, _) = POST.split_once("[[service]]").ok_or("no service")?;
+    let (cluster, _) = DEFAULT_CONFIG
+        .split_once("[[service]]")
+        .ok_or("no service")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\n\
          timeout = {{ client = 'never', server = 'never' }}\n\
@@ -37,7 +39,7 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
          {{ name = 'web2', address = '192.168.56.12:{PORT}', backup = true }}]\n",
         INTERVAL.as_millis()
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;

@@ -13,7 +13,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, with};
-use crate::support::scene::{self, POST, VIP, WAIT_TIMEOUT, has_vip};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -104,7 +104,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
+    let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let cluster = with(
         cluster,
         "address = \"192.168.56.69\"",
@@ -117,7 +117,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
              backend = [{{ name = 'a', address = '192.168.56.21:{PORT}' }}, {{ name = 'b', address = '192.168.56.22:{PORT}' }}]\n"
         )
     };
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(cluster.clone() + &service("tcp")))
         .start()?;
     let ha1 = lab.node("ha1")?;

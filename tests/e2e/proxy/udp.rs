@@ -15,7 +15,9 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{file, with};
-use crate::support::scene::{self, CHINTHE, POST, Scene, VIP, WAIT_TIMEOUT, is_ready, sum};
+use crate::support::scene::{
+    self, CHINTHE, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, is_ready, sum,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
@@ -293,10 +295,10 @@ fn a_datagram_waits_for_the_first_check_of_its_backend(sandbox: Sandbox) -> Outc
 }
 
 fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
-    let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
+    let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'one', address = '192.168.56.11:53' }]";
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text([cluster, service].concat()))
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -398,8 +400,10 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
     let service = "[[service]]\nname = 'game'\nlisten = ['0.0.0.0:5300']\nprotocol = 'udp'\nbalance = 'source'\n\
                    check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:5300' }, \
                    { name = 'web2', address = '192.168.56.12:5300' }]\n";
-    let scene =
-        Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let scene = Scene::of(
+        scene::default_cluster(sandbox)
+            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
+    )?;
     for number in [1, 2] {
         let backend = scene.lab.machine(&format!("web{number}"))?.namespace();
         let socket = backend.within(|| UdpSocket::bind("0.0.0.0:5300"))?;

@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::prometheus::{Prometheus, QUICK};
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
@@ -59,11 +59,11 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
     Command::new("chmod").arg("600").arg(&token).succeed()?;
     let file = |options: &str| {
         format!(
-            "{POST}\n[admin]\ntoken_file = '{}'\n{options}\n",
+            "{DEFAULT_CONFIG}\n[admin]\ntoken_file = '{}'\n{options}\n",
             token.display()
         )
     };
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(file(""))))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(file(""))))?;
     let ha1 = scene.node("ha1")?;
 
     let other_program = ha1
@@ -151,10 +151,10 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     let directory = sandbox.directory();
     create_certificate(directory, "first")?;
     let config = format!(
-        "{POST}\n[admin]\nnode_port = 7781\nnode_access = 'read'\ncertificate_file = '{0}/node.pem'\nkey_file = '{0}/node.key'\n",
+        "{DEFAULT_CONFIG}\n[admin]\nnode_port = 7781\nnode_access = 'read'\ncertificate_file = '{0}/node.pem'\nkey_file = '{0}/node.key'\n",
         directory.display()
     );
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let is_signed_by = |ca: &str| {

@@ -72,7 +72,7 @@ struct Attacker {
 
 impl Attacker {
     fn take_over(sandbox: Sandbox) -> Fallible<Self> {
-        let lab = scene::post(sandbox)
+        let lab = scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Text(CONFIG.into()))
             .start()?;

@@ -151,7 +151,7 @@ impl Target {
                  {{ name = 'ipv6', address = '[fd56::11]:{BACKEND_PORT}' }}]"
             )?;
         }
-        let lab = scene::post(sandbox)
+        let lab = scene::default_cluster(sandbox)
             .config(ConfigSource::Text(config))
             .without_daemons()
             .start()?;

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, POST, Scene, WAIT_TIMEOUT, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -94,7 +94,7 @@ fn assert_confined(process: Pid) -> Outcome {
 }
 
 fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
     assert!(
         capabilities(forwarder)?
@@ -144,8 +144,8 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
     } else {
         "user = 'root'"
     };
-    let config = ConfigSource::Text(format!("{user}\n{POST}"));
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(config))?;
+    let config = ConfigSource::Text(format!("{user}\n{DEFAULT_CONFIG}"));
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
     let ha1 = scene.node("ha1")?;
     let mut reader = ha1.machine().command("setpriv");
     reader.args([
@@ -167,7 +167,7 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
     let ha1 = scene.node("ha1")?;
     fs::write(
         ha1.config(),
-        POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
+        DEFAULT_CONFIG.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
     )?;
     fs::set_permissions(
         ha1.config(),
@@ -200,7 +200,10 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
         println!("skipped: only root can give a directory to another user");
         return Ok(());
     }
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     fs::copy(ha1.secret(), theirs.join("secret"))?;
     fs::copy(ha1.secret(), private.join("file"))?;
@@ -228,7 +231,10 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
         "socket = '{}/link/new/admin.sock'",
     ] {
         let option = option.replace("{}", &theirs.to_string_lossy());
-        fs::write(ha1.config(), format!("{POST}\n[admin]\n{option}\n"))?;
+        fs::write(
+            ha1.config(),
+            format!("{DEFAULT_CONFIG}\n[admin]\n{option}\n"),
+        )?;
         assert_refused("upgrade")?;
     }
     symlink(
@@ -250,10 +256,11 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
 }
 
 fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
-    let file =
-        |access: &str| format!("{POST}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n");
+    let file = |access: &str| {
+        format!("{DEFAULT_CONFIG}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n")
+    };
     let scene = Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Text(file("read"))),
     )?;

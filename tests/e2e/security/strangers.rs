@@ -14,7 +14,9 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, POST, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum};
+use crate::support::scene::{
+    self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
+};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -52,7 +54,10 @@ const MANY: u64 = 200;
 
 /// The default cluster with a third machine whose daemon isn't started.
 fn start_with_a_third(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let lab = scene::post(sandbox).nodes(3).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(3)
+        .without_daemons()
+        .start()?;
     for name in ["ha1", "ha2"] {
         lab.node(name)?.start()?;
     }
@@ -158,7 +163,7 @@ fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let ha3 = scene.node("ha3")?;
     fs::write(
         ha3.config(),
-        POST.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
+        DEFAULT_CONFIG.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
     )?;
     assert_refused(&scene, "cluster", 20.0, || Ok(ha3.start()?))
 }
@@ -187,11 +192,11 @@ fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) ->
 /// Two nodes with different secrets start together, again and again. They only notice each other's
 /// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
-    let text = POST.replace(
+    let text = DEFAULT_CONFIG.replace(
         &format!("address = \"{VIP}\""),
         &format!("address = \"{vip}\""),
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
@@ -228,7 +233,7 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let ha3 = scene.node("ha3")?;
     let own = format!("{name} = \"{address}\"");
     let others = format!("{name} = \"192.168.56.23\"");
-    fs::write(ha3.config(), POST.replace(&own, &others))?;
+    fs::write(ha3.config(), DEFAULT_CONFIG.replace(&own, &others))?;
     let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
     let began = Instant::now();

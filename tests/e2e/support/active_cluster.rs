@@ -47,7 +47,7 @@ impl Cluster {
             [VIP.into(), TARGET_IPV6.into()]
         };
         let config = ConfigSource::Text(config(nodes, vip, speaker.is_some(), options));
-        let lab = scene::post(sandbox)
+        let lab = scene::default_cluster(sandbox)
             .nodes(nodes)
             .config(config)
             .without_daemons()

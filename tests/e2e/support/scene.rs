@@ -33,7 +33,7 @@ pub(crate) const LEASE: Duration = Duration::from_secs(5);
 pub(crate) const VIP: Ipv4Addr = *TARGET.ip();
 
 /// The configuration that `import` writes for the example files of keepalived and haproxy.
-pub(crate) const POST: &str = include_str!("../../../config/post.toml");
+pub(crate) const DEFAULT_CONFIG: &str = include_str!("../../../config/post.toml");
 
 /// The path of the program.
 pub(crate) const CHINTHE: &str = env!("CARGO_BIN_EXE_chinthe");
@@ -47,16 +47,16 @@ pub(crate) struct Scene {
 }
 
 /// The default cluster with the real daemon, to be changed before it starts.
-pub(crate) fn post(sandbox: Sandbox) -> Builder {
+pub(crate) fn default_cluster(sandbox: Sandbox) -> Builder {
     Lab::builder(sandbox)
         .program(CHINTHE)
-        .config(ConfigSource::Text(POST.into()))
+        .config(ConfigSource::Text(DEFAULT_CONFIG.into()))
 }
 
 /// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease
 /// ends.
 pub(crate) fn with_short_hang_timeout(sandbox: Sandbox) -> Builder {
-    post(sandbox).hang_timeout(Duration::from_millis(250))
+    default_cluster(sandbox).hang_timeout(Duration::from_millis(250))
 }
 
 /// The usual client: 40 requests per second. Tests that need load choose their own interval.
@@ -69,7 +69,7 @@ pub(crate) fn requests_to(target: impl Into<SocketAddr>) -> ClientPlan {
 
 /// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.
 pub(crate) fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    Scene::of(post(sandbox))
+    Scene::of(default_cluster(sandbox))
 }
 
 impl Scene {
