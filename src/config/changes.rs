@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use sha2::{Digest, Sha256};
 
 use super::file::{Entry, Section, Value, default_scalar};
-use super::options::{self as key, Change, Kind, SETTINGS, Setting};
+use super::options::{self as key, AppliedBy, Kind, SETTINGS, Setting};
 use super::{Config, Identity};
 
 /// Options that may differ between nodes, and are not part of the digest. Two nodes on one host
@@ -326,10 +326,10 @@ impl Key {
     fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
         let setting = SETTINGS.iter().find(|setting| setting.path == self.path);
         match setting.map(|setting| (setting.change, setting.kind)) {
-            Some((Change::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
+            Some((AppliedBy::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
                 before.own(self, me) != after.own(self, me)
             }
-            Some((change, _)) => change == Change::Restart,
+            Some((change, _)) => change == AppliedBy::Restart,
             None => false,
         }
     }

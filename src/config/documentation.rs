@@ -1,7 +1,7 @@
 //! Documentation made from the table of options: `config/example.toml` and the reference in
 //! `config/guide/reference.md`.
 
-use super::options::{Absent, Change, Kind, SETTINGS, Setting};
+use super::options::{Absent, AppliedBy, Kind, SETTINGS, Setting};
 use super::values::expects;
 
 /// The width of comments in characters.
@@ -46,7 +46,7 @@ pub fn reference() -> String {
             Kind::Tables => (format!("**[[{}]]**", setting.path), String::new()),
             kind => (format!("`{}`", setting.path), expects(kind)),
         };
-        let reload = if setting.change == Change::Restart {
+        let reload = if setting.change == AppliedBy::Restart {
             "new daemon"
         } else {
             ""

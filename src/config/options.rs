@@ -68,14 +68,14 @@ pub struct Setting {
     /// What applies if the file doesn't have it.
     pub absent: Absent,
     /// How a running daemon handles a change.
-    pub change: Change,
+    pub change: AppliedBy,
     /// What it is for, in one or two sentences.
     pub meaning: &'static str,
 }
 
 /// How a running daemon handles a change of an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum AppliedBy {
     /// A reload applies it.
     Reload,
     /// A reload replaces the daemon by a new one, as an upgrade does.
@@ -259,7 +259,7 @@ const INTERVAL: Kind = Kind::Duration(SHORTEST_INTERVAL, LONGEST_INTERVAL);
 const TIMEOUT: Kind = Kind::Duration(MILLISECOND, NEVER);
 
 use Absent::{Commented, Default, Optional, Required};
-use Change::{Reload, Restart};
+use AppliedBy::{Reload, Restart};
 
 /// Each row has the name and type of the constant, then the fields of its [`Setting`].
 macro_rules! settings {

@@ -33,7 +33,7 @@ const STEPS_PER_INTERVAL: u32 = 100;
 
 /// A backend with the settings of its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct CheckedBackend {
     pub(super) id: BackendId,
     /// The names of the service and of the backend.
     pub(super) name: [String; 2],
@@ -44,11 +44,11 @@ pub(super) struct Target {
     pub(super) strict_weight: Option<u16>,
 }
 
-pub(super) fn targets(services: &[Service]) -> Vec<Target> {
+pub(super) fn targets(services: &[Service]) -> Vec<CheckedBackend> {
     let mut targets = Vec::new();
     for service in services {
         for backend in &service.backends {
-            targets.push(Target {
+            targets.push(CheckedBackend {
                 id: backend.id,
                 name: [service.name.clone(), backend.name.clone()],
                 endpoint: backend.address.clone(),
@@ -88,7 +88,7 @@ struct Orders {
 
 /// The running or paused health checks of one backend.
 pub(super) struct BackendCheck {
-    pub(super) target: Arc<Target>,
+    pub(super) target: Arc<CheckedBackend>,
     addresses: Addresses,
     orders: watch::Sender<Orders>,
     pub(super) closed_ports: ClosedPorts,
@@ -100,7 +100,7 @@ impl BackendCheck {
     /// `before` are the checks of the same backend with other settings. The addresses of its name
     /// stay known. `number` counts the checks that start together.
     pub(super) fn start(
-        target: Target,
+        target: CheckedBackend,
         number: usize,
         before: Option<Self>,
         report: &Reporter,
@@ -194,7 +194,7 @@ async fn check_all_addresses(mut check: AddressCheck) {
 /// The health check of one address.
 #[derive(Clone)]
 struct AddressCheck {
-    target: Arc<Target>,
+    target: Arc<CheckedBackend>,
     /// `None` while the backend's name has no address.
     address: Option<SocketAddr>,
     known: watch::Receiver<Known>,
@@ -362,7 +362,7 @@ struct Advisers {
 }
 
 async fn run_command(
-    target: &Target,
+    target: &CheckedBackend,
     command: &[String],
     address: SocketAddr,
 ) -> Result<(), CheckFailure> {

@@ -51,7 +51,7 @@ pub use self::protocols::fuzz;
 pub use self::service_records::look_up_blocking;
 pub use self::tls::read_client_certificates;
 
-use self::backends::{BackendCheck, Down, Target};
+use self::backends::{BackendCheck, CheckedBackend, Down};
 use chinthe_config::{Check, Service};
 use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure};
 
@@ -107,7 +107,7 @@ pub struct HealthChecks {
 #[derive(Debug)]
 enum Order {
     Replace {
-        backends: Vec<Target>,
+        backends: Vec<CheckedBackend>,
         commands: Vec<Check>,
     },
     CheckNow(BackendId),

@@ -16,7 +16,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const ONE: BackendId = BackendId(1);
 const TWO: BackendId = BackendId(2);
 
-fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
+fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> CheckedBackend {
     let timeout = Duration::from_secs(10);
     let interval_down = interval;
     let interval_fast = interval;
@@ -29,7 +29,7 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
         fall: 3,
         ..HealthCheck::default()
     };
-    Target {
+    CheckedBackend {
         id,
         name: ["web".into(), id.0.to_string()],
         endpoint: endpoint.clone(),
@@ -55,7 +55,7 @@ fn closed_port() -> (Socket, SocketAddr) {
 }
 
 impl HealthChecks {
-    fn replace_targets(&self, backends: Vec<Target>) {
+    fn replace_targets(&self, backends: Vec<CheckedBackend>) {
         self.order(Order::Replace {
             backends,
             commands: Vec::new(),
@@ -63,7 +63,7 @@ impl HealthChecks {
     }
 }
 
-fn start(targets: Vec<Target>) -> (HealthChecks, Receiver<HealthReport>) {
+fn start(targets: Vec<CheckedBackend>) -> (HealthChecks, Receiver<HealthReport>) {
     let (sender, reports) = mpsc::channel(1000);
     let health =
         HealthChecks::start(Arc::new(move |report| drop(sender.try_send(report)))).unwrap();

@@ -7,7 +7,7 @@ use std::path::Path;
 use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 
 use super::host::Host;
-use super::keepalived::{Node, Script, without_prefix};
+use super::keepalived::{KeepalivedFile, Script, without_prefix};
 use super::options::Options;
 use super::report::{Report, Severity, contains};
 use super::services::{Backend, Service, merge_services};
@@ -29,7 +29,7 @@ pub(super) struct Cluster {
 
 /// The first `reports` are those of `nodes`, in the same order.
 pub(super) fn combine(
-    nodes: &[Node],
+    nodes: &[KeepalivedFile],
     proxies: Vec<(Vec<Service>, Options)>,
     host: Host<'_>,
     reports: &mut [Report],
@@ -172,7 +172,7 @@ fn needs_shared_port(service: &Service, vips: &[Vip]) -> bool {
         && !servers.contains(&listen)
 }
 
-fn peers(nodes: &[Node]) -> impl Iterator<Item = IpAddr> {
+fn peers(nodes: &[KeepalivedFile]) -> impl Iterator<Item = IpAddr> {
     nodes
         .iter()
         .flat_map(|node| &node.instances)
@@ -194,7 +194,7 @@ const EXAMPLE_ID: &str = "LVS_DEVEL";
 /// of this machine. If two nodes had the same name, all are named after their files, their
 /// directories, or numbered.
 fn node_names(
-    nodes: &[Node],
+    nodes: &[KeepalivedFile],
     addresses: &[Option<IpAddr>],
     hostname: &str,
     reports: &mut [Report],
@@ -256,7 +256,7 @@ fn name_from_directory(path: &str) -> Option<String> {
 ///
 /// If exactly one node has no address of its own, and the other nodes list exactly one peer besides
 /// the known addresses, that peer is the node.
-fn node_addresses(nodes: &[Node]) -> Vec<Option<IpAddr>> {
+fn node_addresses(nodes: &[KeepalivedFile]) -> Vec<Option<IpAddr>> {
     let mut addresses: Vec<Option<IpAddr>> = nodes
         .iter()
         .map(|node| node.instances.iter().find_map(|instance| instance.source))

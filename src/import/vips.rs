@@ -7,7 +7,9 @@ use std::time::Duration;
 use chinthe_core::Weight;
 
 use super::host::{Host, code_of, flaw, needs_root};
-use super::keepalived::{Instance, Node, Script, checks_process, without_prefix, without_signal};
+use super::keepalived::{
+    Instance, KeepalivedFile, Script, checks_process, without_prefix, without_signal,
+};
 use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
 
@@ -75,7 +77,11 @@ impl<'a> VipMerger<'a> {
     /// Returns the VIPs and the checks that they track.
     ///
     /// Instances of different nodes are the same VIP if they have an address or the name in common.
-    pub(super) fn merge(mut self, nodes: &[Node], seeds: &[IpAddr]) -> (Vec<Vip>, Vec<Script>) {
+    pub(super) fn merge(
+        mut self,
+        nodes: &[KeepalivedFile],
+        seeds: &[IpAddr],
+    ) -> (Vec<Vip>, Vec<Script>) {
         let mut vips: Vec<Vip> = Vec::new();
         for (index, node) in nodes.iter().enumerate() {
             self.report_unused_scripts(index, node);
@@ -212,7 +218,7 @@ impl<'a> VipMerger<'a> {
     }
 
     /// Converts the scripts that an instance tracks.
-    fn track(&mut self, index: usize, node: &Node, instance: &Instance) -> Vec<Track> {
+    fn track(&mut self, index: usize, node: &KeepalivedFile, instance: &Instance) -> Vec<Track> {
         let mut track: Vec<Track> = Vec::new();
         for tracked in &instance.tracked_scripts {
             let Some(script) = node
@@ -374,7 +380,7 @@ impl<'a> VipMerger<'a> {
         name
     }
 
-    fn report_unused_scripts(&mut self, index: usize, node: &Node) {
+    fn report_unused_scripts(&mut self, index: usize, node: &KeepalivedFile) {
         let report = &mut self.reports[index];
         let used: Vec<&String> = node
             .instances

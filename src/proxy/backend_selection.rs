@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::service_table::{ServiceIndex, ServiceTable};
-use super::{End, balance, now};
+use super::{CloseReason, balance, now};
 use chinthe_core::{BackendId, Balance, Pool, Pools, ServiceId, Target, Time};
 use chinthe_wire::to_ipv6;
 
@@ -141,7 +141,7 @@ impl PoolTable {
         &self,
         service: ServiceIndex,
         address: SocketAddr,
-    ) -> Option<End> {
+    ) -> Option<CloseReason> {
         match self
             .services
             .get(service.position())
@@ -150,8 +150,8 @@ impl PoolTable {
             Some(service) => service
                 .closed
                 .contains(&address)
-                .then_some(End::BackendReturned),
-            None => Some(End::BackendDown),
+                .then_some(CloseReason::BackendReturned),
+            None => Some(CloseReason::BackendDown),
         }
     }
 

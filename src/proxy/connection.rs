@@ -9,7 +9,7 @@ use mio::event::Event;
 
 use super::backend_selection::BackendSelection;
 use super::connect_attempt::{self, ConnectAttempt, Connected, StartError};
-use super::connection_record::{ConnectionRecord, End, Served};
+use super::connection_record::{CloseReason, ConnectionRecord, Served};
 use super::connection_table::EventSource;
 use super::ending::{Ending, Exchange, Reply};
 use super::listing::OpenConnection;
@@ -100,10 +100,10 @@ pub(super) enum Outcome {
     /// Give the connection another turn soon.
     Continue,
     /// Call [`Connection::close`].
-    Close(End),
+    Close(CloseReason),
 }
 
-const CLIENT_GONE: Outcome = Outcome::Close(End::Rejected(Rejection::ClientGone));
+const CLIENT_GONE: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ClientGone));
 
 /// A proxy sends its header at once. This time allows for retransmissions.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// shorter, and the kernel counts its time from the last packet.
 const KEEPALIVE_AGE: Duration = Duration::from_secs(1);
 
-const NO_HEADER: Outcome = Outcome::Close(End::Rejected(Rejection::ProxyHeader));
+const NO_HEADER: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ProxyHeader));
 
 /// Where a connection comes from.
 #[derive(Debug, Default)]
@@ -241,7 +241,7 @@ impl Connection {
         };
         match context.take_permit(self.service, client.ip()) {
             Ok(permit) => self.origin.get_or_insert_default().permit = permit,
-            Err(rejection) => return Outcome::Close(End::Rejected(rejection)),
+            Err(rejection) => return Outcome::Close(CloseReason::Rejected(rejection)),
         }
         // The wait for the header does not count towards the timeouts for a backend.
         self.accepted_at = context.now;
@@ -400,10 +400,10 @@ impl Connection {
                 if outcome == Outcome::Continue {
                     self.exchange = Exchange::Ends(
                         self.exchange
-                            .ending(End::ClientTimeout, now.since(self.accepted_at)),
+                            .ending(CloseReason::ClientTimeout, now.since(self.accepted_at)),
                     );
                     if let Some(record) = &mut self.record {
-                        record.end = End::ClientTimeout;
+                        record.end = CloseReason::ClientTimeout;
                     }
                 }
                 outcome
@@ -478,7 +478,7 @@ impl Connection {
             let end = relay
                 .backend_address()
                 .and_then(|at| context.pools.reason_to_leave(self.service, at));
-            return Outcome::Close(end.unwrap_or(End::BackendDown));
+            return Outcome::Close(end.unwrap_or(CloseReason::BackendDown));
         };
         if let Some(attempt) = connecting.attempt.take() {
             attempt.abandon();
@@ -487,12 +487,12 @@ impl Connection {
     }
 
     /// Closes both sides and updates the counters.
-    pub(super) fn close(mut self, end: End, context: &WorkerContext) {
+    pub(super) fn close(mut self, end: CloseReason, context: &WorkerContext) {
         if let Some(record) = self.record.take() {
             self.log(record, end, context);
         }
         let counters = context.counters(self.service);
-        if let End::Rejected(reason) = end {
+        if let CloseReason::Rejected(reason) = end {
             counters.count_rejection(reason);
         }
         counters.active.subtract_one();
@@ -518,12 +518,12 @@ impl Connection {
         }
     }
 
-    fn log(&self, mut record: Box<ConnectionRecord>, end: End, context: &WorkerContext) {
+    fn log(&self, mut record: Box<ConnectionRecord>, end: CloseReason, context: &WorkerContext) {
         let (end, backend_connections) = match &self.stage {
             Stage::Relaying(relay) => (relay.end(&self.client, end), relay.backend_connections()),
             Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => (end, 0),
         };
-        if record.end == End::Closed {
+        if record.end == CloseReason::Closed {
             record.end = end;
         }
         record.duration = context.now.since(self.accepted_at);
@@ -640,7 +640,7 @@ impl Connection {
         context.report(ProxyReport::NoBackend {
             service: context.service_id(self.service),
         });
-        Outcome::Close(End::Rejected(Rejection::NoBackend))
+        Outcome::Close(CloseReason::Rejected(Rejection::NoBackend))
     }
 
     /// Starts an attempt to connect to the next backend.
@@ -684,7 +684,7 @@ impl Connection {
                 }
                 Err(StartError::Resources) => {
                     context.out_of_resources = true;
-                    return Outcome::Close(End::Rejected(Rejection::Resources));
+                    return Outcome::Close(CloseReason::Rejected(Rejection::Resources));
                 }
                 Err(StartError::Failed(reason)) => {
                     selection.exclude(target);
@@ -827,7 +827,7 @@ impl Connection {
             .is_err()
         {
             // Out of memory. Without the event the connection would hang.
-            return Outcome::Close(End::Cut);
+            return Outcome::Close(CloseReason::Cut);
         }
         outcome
     }

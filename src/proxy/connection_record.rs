@@ -24,7 +24,7 @@ pub struct ConnectionRecord {
     /// From the accepted client to the end.
     pub duration: Duration,
     /// Why the connection has ended.
-    pub end: End,
+    pub end: CloseReason,
     /// Open connections to the backend at the end, this one included.
     pub backend_connections: usize,
     /// Open connections of the service on this node.
@@ -42,7 +42,7 @@ impl ConnectionRecord {
             retries: 0,
             bytes: Bytes::default(),
             duration: Duration::ZERO,
-            end: End::Closed,
+            end: CloseReason::Closed,
             backend_connections: 0,
             service_connections: 0,
             node_connections: 0,
@@ -65,7 +65,7 @@ pub struct Served {
 
 /// Why a connection ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum CloseReason {
     /// Both sides have ended their streams.
     Closed,
     /// The client has reset it.
@@ -90,7 +90,7 @@ pub enum End {
     Rejected(Rejection),
 }
 
-impl End {
+impl CloseReason {
     /// The word in the log.
     pub fn as_str(self) -> &'static str {
         match self {

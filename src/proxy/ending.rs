@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use strum::{IntoStaticStr, VariantArray};
 
-use super::connection_record::End;
+use super::connection_record::CloseReason;
 use super::counters::Bytes;
 
 /// A client that closes after this time without a reply has given up. One that expects no reply
@@ -85,24 +85,24 @@ impl Exchange {
     }
 
     /// The ending of a connection that is closed in this state and at this age.
-    pub(super) fn ending(self, end: End, age: Duration) -> Ending {
+    pub(super) fn ending(self, end: CloseReason, age: Duration) -> Ending {
         match (self, end) {
             (Self::Ends(ending), _) => ending,
-            (Self::Requested, End::Closed) if age >= NO_REPLY_TIMEOUT => Ending::NoReply,
-            (_, End::Closed) => Ending::Normal,
-            (_, End::ClientReset) => Ending::ClientReset,
-            (_, End::BackendReset) => Ending::BackendReset,
+            (Self::Requested, CloseReason::Closed) if age >= NO_REPLY_TIMEOUT => Ending::NoReply,
+            (_, CloseReason::Closed) => Ending::Normal,
+            (_, CloseReason::ClientReset) => Ending::ClientReset,
+            (_, CloseReason::BackendReset) => Ending::BackendReset,
             // With protocols such as SMTP the backend begins, so a silent client waits, too.
-            (Self::Requested, End::ClientTimeout)
-            | (Self::Silent | Self::Requested, End::ServerTimeout) => Ending::ReplyTimeout,
-            (_, End::ClientTimeout | End::ServerTimeout) => Ending::IdleTimeout,
+            (Self::Requested, CloseReason::ClientTimeout)
+            | (Self::Silent | Self::Requested, CloseReason::ServerTimeout) => Ending::ReplyTimeout,
+            (_, CloseReason::ClientTimeout | CloseReason::ServerTimeout) => Ending::IdleTimeout,
             (
                 _,
-                End::BackendDown
-                | End::BackendReturned
-                | End::Evicted
-                | End::Cut
-                | End::Rejected(_),
+                CloseReason::BackendDown
+                | CloseReason::BackendReturned
+                | CloseReason::Evicted
+                | CloseReason::Cut
+                | CloseReason::Rejected(_),
             ) => Ending::Cut,
         }
     }
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_client_that_sends_and_closes_at_once_expects_no_reply() {
         assert_eq!(
-            Exchange::Requested.ending(End::Closed, NO_REPLY_TIMEOUT / 2),
+            Exchange::Requested.ending(CloseReason::Closed, NO_REPLY_TIMEOUT / 2),
             Ending::Normal
         );
     }

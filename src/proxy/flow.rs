@@ -215,7 +215,7 @@ impl Flow {
                     self.unsent = Some(Box::new(Unsent::Bytes { bytes, written: 0 }));
                 }
             }
-            Read::End | Read::Reset => self.state = FlowState::Ending,
+            Read::CloseReason | Read::Reset => self.state = FlowState::Ending,
             Read::WouldBlock => {}
         }
     }
@@ -252,7 +252,7 @@ impl Flow {
                     }));
                 }
             }
-            Read::End | Read::Reset => {
+            Read::CloseReason | Read::Reset => {
                 self.state = FlowState::Ending;
                 pipes.give_back(pipe);
             }

@@ -68,7 +68,7 @@ use socket2::Socket;
 
 pub use backend_selection::turns;
 pub use chinthe_core::{Pool, Pools, Target};
-pub use connection_record::{ConnectionRecord, End, Served};
+pub use connection_record::{CloseReason, ConnectionRecord, Served};
 pub use counters::{
     BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch,
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters,

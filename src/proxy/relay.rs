@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::Outcome;
-use super::connection_record::End;
+use super::connection_record::CloseReason;
 use super::counters::{Bytes, TargetCounters};
 use super::ending::{Ending, Reply};
 use super::flow::{Flow, Progress};
@@ -107,7 +107,7 @@ impl Relay {
             self.counters.backend.sent.add(down.written);
         }
         let outcome = if self.upload.is_done() && self.download.is_done() {
-            Outcome::Close(End::Closed)
+            Outcome::Close(CloseReason::Closed)
         } else if up.has_more || down.has_more {
             Outcome::Continue
         } else {
@@ -137,16 +137,16 @@ impl Relay {
         if idle >= timeouts.server && (awaits_backend || !awaits_client) {
             let is_client_silent = awaits_client && idle >= timeouts.client;
             return Outcome::Close(if is_client_silent {
-                End::ClientTimeout
+                CloseReason::ClientTimeout
             } else {
-                End::ServerTimeout
+                CloseReason::ServerTimeout
             });
         }
         if idle < timeouts.client || !awaits_client {
             return Outcome::Wait;
         }
         if !awaits_backend || self.download.is_blocked() {
-            return Outcome::Close(End::ClientTimeout);
+            return Outcome::Close(CloseReason::ClientTimeout);
         }
         // The backend receives an end of stream and may still answer.
         self.upload.end();
@@ -164,10 +164,10 @@ impl Relay {
     }
 
     /// Why the connection ends, if the worker was told `end`.
-    pub(super) fn end(&self, client: &Side, end: End) -> End {
+    pub(super) fn end(&self, client: &Side, end: CloseReason) -> CloseReason {
         match end {
-            End::Closed if client.is_reset => End::ClientReset,
-            End::Closed if self.backend.is_reset => End::BackendReset,
+            CloseReason::Closed if client.is_reset => CloseReason::ClientReset,
+            CloseReason::Closed if self.backend.is_reset => CloseReason::BackendReset,
             _ => end,
         }
     }

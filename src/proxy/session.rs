@@ -18,7 +18,9 @@ use super::counters::WorkerBackendCounters;
 use super::service_table::ServiceIndex;
 use super::sources::SourcePermit;
 use super::worker_context::WorkerContext;
-use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, Target, datagram};
+use super::{
+    Bytes, CloseReason, ConnectFailure, ConnectionRecord, Rejection, Served, Target, datagram,
+};
 use chinthe_core::Time;
 
 /// Datagrams from one socket before the others get their turn.
@@ -47,7 +49,7 @@ pub(super) struct Session {
     pub(super) client: Client,
     token: Token,
     selection: BackendSelection,
-    backend: Backend,
+    backend: BackendSide,
     /// The latest datagram, until an answer arrives. The next backend gets it if this one refuses
     /// it.
     unanswered: Option<Vec<u8>>,
@@ -63,7 +65,7 @@ pub(super) struct Session {
 
 /// The backend's side of a session.
 #[derive(Debug)]
-struct Backend {
+struct BackendSide {
     target: Target,
     socket: UdpSocket,
     counters: Arc<WorkerBackendCounters>,
@@ -86,7 +88,7 @@ pub(super) fn usable_ports() -> usize {
     ports - ports / 4
 }
 
-impl Backend {
+impl BackendSide {
     /// Opens a socket to the next backend of `selection`.
     fn open(
         selection: &mut BackendSelection,
@@ -139,7 +141,7 @@ impl Backend {
     }
 }
 
-impl Drop for Backend {
+impl Drop for BackendSide {
     fn drop(&mut self) {
         self.counters.active.subtract_one();
     }
@@ -155,7 +157,7 @@ impl Session {
         context: &WorkerContext,
     ) -> Result<Self, Rejection> {
         let mut selection = context.select_backend(service, since, || Some(client.address));
-        let backend = Backend::open(&mut selection, service, client, token, context)?;
+        let backend = BackendSide::open(&mut selection, service, client, token, context)?;
         Ok(Self {
             service,
             client,
@@ -253,7 +255,7 @@ impl Session {
         };
         context.report_connect_failure(self.service, self.backend.target, reason);
         self.selection.exclude(self.backend.target);
-        self.backend = Backend::open(
+        self.backend = BackendSide::open(
             &mut self.selection,
             self.service,
             self.client,
@@ -295,14 +297,14 @@ impl Session {
     }
 
     /// Why the session can't stay at its backend. `None` if it can.
-    pub(super) fn reason_to_leave(&self, context: &WorkerContext) -> Option<End> {
+    pub(super) fn reason_to_leave(&self, context: &WorkerContext) -> Option<CloseReason> {
         context
             .pools
             .reason_to_leave(self.service, self.backend.target.address)
     }
 
     /// Updates the counters and the log.
-    pub(super) fn end(self, end: End, context: &WorkerContext) {
+    pub(super) fn end(self, end: CloseReason, context: &WorkerContext) {
         let duration = context.now.since(self.begun_at);
         if let Some(mut record) = self.record {
             let target = self.backend.target;

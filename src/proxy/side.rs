@@ -66,7 +66,7 @@ pub(super) enum Read {
         count: usize,
         last: bool,
     },
-    End,
+    CloseReason,
     /// No data yet.
     WouldBlock,
     /// The connection has failed.
@@ -218,7 +218,7 @@ impl Side {
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> Read {
         let capacity = buffer.len();
         match retry(|| Ok(rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty())?.1)) {
-            Ok(0) => Read::End,
+            Ok(0) => Read::CloseReason,
             Ok(count) => {
                 let is_empty = count < capacity && !self.has_urgent_data;
                 // With an error pending, only another read can tell whether an end of stream or a
@@ -244,7 +244,7 @@ impl Side {
                 SPLICE,
             )?)
         }) {
-            Ok(0) => Read::End,
+            Ok(0) => Read::CloseReason,
             Ok(count) => Read::Bytes { count, last: false },
             Err(error) => self.read_error(&error),
         }

@@ -16,7 +16,7 @@ use rustix::net::SocketFlags;
 use socket2::{Socket, Type};
 
 use super::connection::{Connection, Outcome};
-use super::connection_record::End;
+use super::connection_record::CloseReason;
 use super::connection_table::{ConnectionTable, EventSource};
 use super::listing::Listing;
 use super::service_table::{ServiceIndex, WorkerPlan};
@@ -539,7 +539,7 @@ impl Worker {
         }
         for (service, addresses) in abandoned {
             if let Some(sessions) = &mut self.sessions {
-                sessions.end_all(End::Cut, &self.context, |session| {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
                     service.is_none_or(|service| service == session.service)
                         && addresses.contains(&session.client.frontend.ip())
                 });
@@ -551,7 +551,7 @@ impl Worker {
         }
         for service in cut_services {
             if let Some(sessions) = &mut self.sessions {
-                sessions.end_all(End::Cut, &self.context, |session| {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
                     session.service == service
                 });
             }
@@ -696,7 +696,7 @@ impl Worker {
                 .is_some_and(|connection| is_selected(connection))
             {
                 self.context.shared.cut.add(1);
-                self.apply(slot, Outcome::Close(End::Cut));
+                self.apply(slot, Outcome::Close(CloseReason::Cut));
             }
         }
     }

@@ -14,7 +14,7 @@ use strum::VariantArray;
 use chinthe_config::options::{REMOVED, SETTINGS};
 use chinthe_config::{self as config, hex};
 use chinthe_core::{Cause, Incarnation, Time};
-use chinthe_privileged::forwarding::{Change, Connection, Message};
+use chinthe_privileged::forwarding::{Connection, ConnectionChange, Message};
 use chinthe_report::status::{ProblemKind, Status};
 use chinthe_report::telemetry::VOCABULARY;
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Route};
@@ -268,11 +268,11 @@ fn copies_of_connections() -> Vec<String> {
         ..tcp
     };
     let changes = vec![
-        Change::Held([tcp.frontend.ip()].into()),
-        Change::Begin,
-        Change::Open(tcp),
-        Change::Closed(ipv6.key()),
-        Change::Complete,
+        ConnectionChange::Held([tcp.frontend.ip()].into()),
+        ConnectionChange::Begin,
+        ConnectionChange::Open(tcp),
+        ConnectionChange::Closed(ipv6.key()),
+        ConnectionChange::Complete,
     ];
     let messages = [
         ("start", Message::Start { stream: 300 }),

@@ -6,7 +6,7 @@ use super::syntax::Section;
 use chinthe_config::options as key;
 
 /// The arguments of a `log` line.
-struct Target<'w> {
+struct LogLine<'w> {
     address: &'w str,
     /// Pairs such as `len 2048`.
     parameters: Vec<[&'w str; 2]>,
@@ -14,7 +14,7 @@ struct Target<'w> {
     rest: &'w [&'w str],
 }
 
-impl<'w> Target<'w> {
+impl<'w> LogLine<'w> {
     fn read(words: &'w [&'w str]) -> Option<Self> {
         let (address, mut rest) = words.split_first()?;
         let mut parameters = Vec::new();
@@ -51,7 +51,7 @@ impl<'w> Target<'w> {
 /// Sets the options of a `log` line with these arguments. Returns whether it names a server that
 /// chinthe can send logs to.
 pub(super) fn set_log_server(words: &[&str], options: &mut Options) -> bool {
-    let Some(target) = Target::read(words) else {
+    let Some(target) = LogLine::read(words) else {
         return false;
     };
     let address = target.address.replacen("localhost", "127.0.0.1", 1);
@@ -81,7 +81,7 @@ pub(super) fn report_differences(sections: &[Section], globals: &Options, report
     let is_global_used = lines.clone().any(|(_, line)| line.word(1) == "global");
     for (section, line) in lines.filter(|(_, line)| line.word(1) != "global") {
         let words: Vec<&str> = line.after(1).collect();
-        let Some(target) = Target::read(&words) else {
+        let Some(target) = LogLine::read(&words) else {
             continue;
         };
         if target.is_local() {

@@ -6,10 +6,10 @@ use super::super::line::Line;
 use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::words::valid_name;
-use super::{Instance, Node, TrackedScript, instance, script};
+use super::{Instance, KeepalivedFile, TrackedScript, instance, script};
 
 /// Puts instances into a group. The first one gets what the group itself tracks and runs.
-pub(super) fn read(block: &Line, node: &mut Node, report: &mut Report) {
+pub(super) fn read(block: &Line, node: &mut KeepalivedFile, report: &mut Report) {
     let lists = block
         .children()
         .iter()
@@ -115,7 +115,7 @@ pub(super) fn read(block: &Line, node: &mut Node, report: &mut Report) {
 }
 
 /// Gives the instances of each group the rules of the first one, which tracks everything for them.
-pub(super) fn align(node: &mut Node, report: &mut Report) {
+pub(super) fn align(node: &mut KeepalivedFile, report: &mut Report) {
     let mut firsts: BTreeMap<String, &mut Instance> = BTreeMap::new();
     for instance in &mut node.instances {
         let Some(group) = instance.group.clone() else {

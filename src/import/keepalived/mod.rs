@@ -27,7 +27,7 @@ pub(super) use script::{checks_process, without_signal};
 
 /// The file of one node.
 #[derive(Debug, Default)]
-pub(super) struct Node {
+pub(super) struct KeepalivedFile {
     /// `router_id` and its line.
     pub(super) router_id: Option<(String, usize)>,
     pub(super) scripts: Vec<Script>,
@@ -149,10 +149,10 @@ pub(super) fn check_keywords() -> Vec<String> {
 }
 
 /// Reads the file of one node.
-pub(super) fn read(text: &str, report: &mut Report) -> Node {
+pub(super) fn read(text: &str, report: &mut Report) -> KeepalivedFile {
     let statements = syntax::read(text, report);
     report_variables(&statements, report);
-    let mut node = Node::default();
+    let mut node = KeepalivedFile::default();
     // What applies to instances without a setting of their own.
     let mut defaults = Instance {
         version: 2,
@@ -205,7 +205,12 @@ fn report_variables(statements: &[Line], report: &mut Report) {
     }
 }
 
-fn read_globals(globals: &Line, node: &mut Node, defaults: &mut Instance, report: &mut Report) {
+fn read_globals(
+    globals: &Line,
+    node: &mut KeepalivedFile,
+    defaults: &mut Instance,
+    report: &mut Report,
+) {
     for statement in globals.children() {
         match statement.keyword() {
             "router_id" if statement.words.len() > 1 => {

@@ -11,7 +11,7 @@ use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
-use crate::upgrade::{Reason, Requester, read_list};
+use crate::upgrade::{Requester, StartReason, read_list};
 use chinthe_core::Core;
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
@@ -165,7 +165,7 @@ impl Daemon for AdminDaemon {
             if if_new && !launcher.has_new_program() {
                 reload_requests.send(requester, ReloadScope::Node);
             } else {
-                driver.send(Notification::StartNewDaemon(Reason::Replace {
+                driver.send(Notification::StartNewDaemon(StartReason::Replace {
                     changed: None,
                     requester,
                 }));

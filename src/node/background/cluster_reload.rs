@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   the operator's node                       every other node
-//!   checks its files    ── Step::Check ──>    reads and checks its files, and stores them
+//!   checks its files    ── Check ────────>    reads and checks its files, and stores them
 //!                       <── Answer ───────
-//!   no node refuses     ── Step::Apply ──>    applies the stored files
+//!   no node refuses     ── Apply ────────>    applies the stored files
 //!                       <── Answer ───────
 //!   applies its files
 //! ```
@@ -24,7 +24,9 @@ use tokio::time::{Instant, sleep};
 use crate::background::inbox::Notification;
 use crate::background::reload::{Reloads, no_answer};
 use crate::cluster::gossip_keys;
-use crate::cluster::reload_messages::{Answer, Member, Outcome, Request, Requests, Step, View};
+use crate::cluster::reload_messages::{
+    Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
+};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
@@ -38,7 +40,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Configuration files that have passed this node's checks, and wait for the apply step.
-struct Checked {
+struct CheckedFiles {
     files: Files,
     config: Config,
     digest: String,
@@ -83,9 +85,9 @@ impl<'a> ClusterReload<'a> {
         // The apply request stays in gossip afterwards, for nodes that receive it late.
         let mut applied = self
             .collect(
-                Request {
+                StepRequest {
                     id,
-                    step: Step::Apply,
+                    step: ReloadStep::Apply,
                 },
                 expected.keys(),
             )
@@ -130,7 +132,7 @@ impl<'a> ClusterReload<'a> {
         &self,
         id: u64,
         without: &[String],
-    ) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
+    ) -> Result<(CheckedFiles, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await?;
         let mut members = self.view().await?.members;
         let is_known = |name: &&String| {
@@ -145,9 +147,9 @@ impl<'a> ClusterReload<'a> {
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
         let mut checked = self
             .collect(
-                Request {
+                StepRequest {
                     id,
-                    step: Step::Check,
+                    step: ReloadStep::Check,
                 },
                 members.keys(),
             )
@@ -192,7 +194,7 @@ impl<'a> ClusterReload<'a> {
     /// Publishes a request, and returns an outcome for each of the nodes.
     async fn collect(
         &self,
-        request: Request,
+        request: StepRequest,
         nodes: impl Iterator<Item = &String>,
     ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
         self.publish(gossip_keys::reload_request(Some(request)));
@@ -224,7 +226,7 @@ impl<'a> ClusterReload<'a> {
     /// Answers the reload requests of other nodes until the driver ends.
     pub(crate) async fn answer_requests(&self, mut requests: watch::Receiver<Requests>) {
         let mut answered = Requests::new();
-        let mut stored: BTreeMap<u64, Checked> = BTreeMap::new();
+        let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
             let current = requests.borrow_and_update().clone();
             stored.retain(|id, _| current.values().any(|request| request.id == *id));
@@ -236,17 +238,17 @@ impl<'a> ClusterReload<'a> {
                 .filter(|(name, request)| answered.get(*name) != Some(request))
             {
                 let outcome = match (request.step, stored.remove(&request.id)) {
-                    (Step::Check, _) => self
+                    (ReloadStep::Check, _) => self
                         .check()
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
-                    (Step::Apply, Some(checked)) => self
+                    (ReloadStep::Apply, Some(checked)) => self
                         .apply(checked, format!("operator on {name}"))
                         .await
                         .map(|reloaded| reloaded.config),
                     // No checked files are stored, so this daemon has started after the check step.
                     // It has read its files at that start.
-                    (Step::Apply, None) => self.view().await.map(|view| view.digest),
+                    (ReloadStep::Apply, None) => self.view().await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners = stored
@@ -265,11 +267,11 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self) -> Result<Checked, ErrorReport> {
+    async fn check(&self) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
         let files = self.reloads.read().await?;
         let (config, digest) = self.reloads.try_out(files.clone()).await?;
-        Ok(Checked {
+        Ok(CheckedFiles {
             files,
             config,
             digest,
@@ -277,7 +279,7 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    async fn apply(&self, mut checked: Checked, by: String) -> ReloadResult {
+    async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
             checked = self.check().await?;
         }

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::background::reload::{Checked, Current};
 use crate::cluster::reload_messages::View;
-use crate::upgrade::{Reason, Requester};
+use crate::upgrade::{Requester, StartReason};
 use chinthe_config::ErrorReport;
 use chinthe_core::ServiceId;
 use chinthe_health::HealthReport;
@@ -60,7 +60,7 @@ pub(crate) enum Notification {
         is_signal: bool,
         answer: oneshot::Sender<Current>,
     },
-    StartNewDaemon(Reason),
+    StartNewDaemon(StartReason),
     /// The configuration files were read again and checked. The driver applies them, or reports the
     /// error.
     Reload(Result<Box<Checked>, ErrorReport>, Requester),

@@ -26,7 +26,7 @@ use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::Reloads;
 use crate::cluster::reload_messages::Requests;
 use crate::report::observer::Observer;
-use crate::upgrade::{Reason, Requester};
+use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
@@ -238,7 +238,7 @@ async fn handle_signals(
                     by: "SIGUSR2".into(),
                     answer: None,
                 };
-                inbox.send(Notification::StartNewDaemon(Reason::Replace {
+                inbox.send(Notification::StartNewDaemon(StartReason::Replace {
                     changed: None,
                     requester,
                 }));

@@ -15,7 +15,7 @@ use crate::setup::errors::launcher_error;
 use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
 use crate::setup::voters::RunningVoters;
-use crate::upgrade::{Reason, Requester, check_node_port_is_free};
+use crate::upgrade::{Requester, StartReason, check_node_port_is_free};
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
@@ -92,7 +92,7 @@ impl Reloads {
             Method::NewDaemon => {
                 let result = self
                     .inbox
-                    .ask(|answer| Notification::StartNewDaemon(Reason::Trial(answer)));
+                    .ask(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
                 result.await.map_err(|_| no_answer())??
             }
         };

@@ -40,7 +40,7 @@ const RETRY_TIME: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Adoption {
     routers: BTreeMap<VipId, Router>,
-    request: Option<Request>,
+    request: Option<Migration>,
 }
 
 /// The VRRP virtual router of one VIP.
@@ -58,17 +58,17 @@ struct Router {
     received: Option<Result<(), &'static str>>,
 }
 
-struct Request {
+struct Migration {
     name: String,
     /// The VIP that the operator has named, and the other VIPs of its group.
     vips: Vec<VipId>,
-    step: Step,
+    step: MigrationStep,
     ends_at: Time,
     answer: oneshot::Sender<AdoptResult>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum MigrationStep {
     Testing { number: u32 },
     Acquiring,
     Displacing,
@@ -155,9 +155,9 @@ impl Adoption {
             }
         };
         let (step, time) = if request.undo {
-            (Step::Offering, STEP_TIME)
+            (MigrationStep::Offering, STEP_TIME)
         } else {
-            (Step::Testing { number: 1 }, ANSWER_TIME)
+            (MigrationStep::Testing { number: 1 }, ANSWER_TIME)
         };
         let inputs = vips
             .iter()
@@ -167,7 +167,7 @@ impl Adoption {
             })
             .collect();
         self.routers_of(&vips).for_each(|router| router.resign(now));
-        self.request = Some(Request {
+        self.request = Some(Migration {
             name: request.vip,
             vips,
             step,
@@ -299,9 +299,11 @@ impl Adoption {
                 .as_ref()
                 .filter(|request| request.vips.contains(vip));
             let is_master = match request.map(|request| request.step) {
-                Some(Step::Displacing) => true,
-                Some(Step::Offering) => false,
-                Some(Step::Testing { .. } | Step::Acquiring) | None => is_held_here(core, *vip),
+                Some(MigrationStep::Displacing) => true,
+                Some(MigrationStep::Offering) => false,
+                Some(MigrationStep::Testing { .. } | MigrationStep::Acquiring) | None => {
+                    is_held_here(core, *vip)
+                }
             };
             if !is_master {
                 // If no other chinthe node can take the VIP, send a VRRP resignation, so that
@@ -337,7 +339,8 @@ impl Adoption {
                 .collect();
         }
         let request = self.request.insert(request);
-        let has_passed_tests = request.step == Step::Acquiring && step != Step::Acquiring;
+        let has_passed_tests =
+            request.step == MigrationStep::Acquiring && step != MigrationStep::Acquiring;
         request
             .vips
             .iter()
@@ -347,8 +350,8 @@ impl Adoption {
     }
 
     /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.
-    fn advance(&mut self, request: &mut Request, core: &Core, now: Time) -> Option<AdoptResult> {
-        let Request {
+    fn advance(&mut self, request: &mut Migration, core: &Core, now: Time) -> Option<AdoptResult> {
+        let Migration {
             name,
             vips,
             step,
@@ -365,24 +368,24 @@ impl Adoption {
             .count();
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
-            Step::Testing { number: TESTS } if is_answered => {
-                *step = Step::Acquiring;
+            MigrationStep::Testing { number: TESTS } if is_answered => {
+                *step = MigrationStep::Acquiring;
                 *ends_at = now + STEP_TIME;
             }
-            Step::Testing { number } if is_answered => {
+            MigrationStep::Testing { number } if is_answered => {
                 self.routers_of(vips).for_each(|router| router.resign(now));
-                *step = Step::Testing { number: number + 1 };
+                *step = MigrationStep::Testing { number: number + 1 };
                 *ends_at = now + ANSWER_TIME;
             }
-            Step::Acquiring if held == vips.len() => {
+            MigrationStep::Acquiring if held == vips.len() => {
                 return Some(Ok(format!("chinthe holds `{name}`; {next}")));
             }
-            Step::Displacing if held == vips.len() => {
+            MigrationStep::Displacing if held == vips.len() => {
                 return Some(Ok(format!(
                     "chinthe holds `{name}`, after a short gap without a holder; {next}"
                 )));
             }
-            Step::Offering
+            MigrationStep::Offering
                 if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip)) =>
             {
                 return Some(Ok(format!(
@@ -390,17 +393,17 @@ impl Adoption {
                 )));
             }
             _ if now < *ends_at => {}
-            Step::Testing { .. } => {
-                *step = Step::Displacing;
+            MigrationStep::Testing { .. } => {
+                *step = MigrationStep::Displacing;
                 *ends_at = now + STEP_TIME;
             }
-            Step::Acquiring => {
+            MigrationStep::Acquiring => {
                 return Some(refusal(
                     &format!("this node could not acquire `{name}`"),
                     "see its log",
                 ));
             }
-            Step::Displacing => {
+            MigrationStep::Displacing => {
                 let reason = self
                     .routers_of(vips)
                     .find_map(|router| router.received?.err());
@@ -411,7 +414,7 @@ impl Adoption {
                     hint,
                 ));
             }
-            Step::Offering => {
+            MigrationStep::Offering => {
                 let hint = "start keepalived on another node, and wait until its state is BACKUP";
                 return Some(refusal(&format!("keepalived has not taken `{name}`"), hint));
             }

@@ -29,7 +29,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
-use crate::cluster::reload_messages::{Answer, Request};
+use crate::cluster::reload_messages::{Answer, StepRequest};
 use crate::setup::Node;
 use chinthe_config::Config;
 use chinthe_core::{
@@ -226,7 +226,7 @@ pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
     (0..MAX_PROBLEMS).filter_map(in_slot).collect()
 }
 
-pub(crate) fn reload_request(request: Option<Request>) -> (String, String) {
+pub(crate) fn reload_request(request: Option<StepRequest>) -> (String, String) {
     (
         RELOAD.to_owned(),
         request.as_ref().map(write).unwrap_or_default(),
@@ -243,7 +243,7 @@ pub(crate) fn left_out_nodes(names: &[String]) -> (String, String) {
 pub(crate) fn parse_reload_request(
     values: &BTreeMap<String, String>,
     node: &str,
-) -> Option<Request> {
+) -> Option<StepRequest> {
     let left_out: Vec<String> = read(values, LEFT_OUT).unwrap_or_default();
     read(values, RELOAD).filter(|_| left_out.iter().all(|name| name != node))
 }
@@ -539,9 +539,9 @@ mod tests {
 
     #[test]
     fn a_long_answer_to_a_reload_request_fits_into_a_value() {
-        let request = Request {
+        let request = StepRequest {
             id: u64::MAX,
-            step: crate::cluster::reload_messages::Step::Check,
+            step: crate::cluster::reload_messages::ReloadStep::Check,
         };
         let answer = Answer {
             request,

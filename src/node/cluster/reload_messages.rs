@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 
 /// One step of a cluster reload, which the operator's node requests from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Request {
+pub(crate) struct StepRequest {
     /// A random number that identifies the reload. Its check step and its apply step have the same
     /// id.
     pub(crate) id: u64,
-    pub(crate) step: Step,
+    pub(crate) step: ReloadStep,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Step {
+pub(crate) enum ReloadStep {
     Check,
     Apply,
 }
 
 /// The current reload request of each other node, by the node's name.
-pub(crate) type Requests = BTreeMap<String, Request>;
+pub(crate) type Requests = BTreeMap<String, StepRequest>;
 
 /// The digest of the configuration that a node has checked or applied, or its first error.
 pub(crate) type Outcome = Result<String, String>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Answer {
-    pub(crate) request: Request,
+    pub(crate) request: StepRequest,
     pub(crate) outcome: Outcome,
     /// The digest of `admin.listen` and `admin.socket` in the checked file.
     #[serde(skip_serializing_if = "Option::is_none")]

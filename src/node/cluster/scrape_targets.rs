@@ -45,11 +45,11 @@ fn reachable_address(listen: Option<SocketAddr>, node: IpAddr) -> Option<SocketA
 /// The other nodes that can be scraped, by name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ScrapeTargets {
-    nodes: BTreeMap<String, Target>,
+    nodes: BTreeMap<String, ScrapeTarget>,
 }
 
 #[derive(Debug, Clone)]
-struct Target {
+struct ScrapeTarget {
     address: SocketAddr,
     /// The node's address in the cluster.
     node: IpAddr,
@@ -75,7 +75,7 @@ impl ScrapeTargets {
             if entry.live || !self.nodes.contains_key(name) {
                 self.nodes.insert(
                     name.clone(),
-                    Target {
+                    ScrapeTarget {
                         address,
                         node: entry.address.ip(),
                         last_seen: now,

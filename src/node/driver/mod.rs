@@ -39,7 +39,7 @@ use crate::setup::settings::core_settings;
 use crate::setup::validation::Valid;
 use crate::setup::voters::RunningVoters;
 use crate::setup::{Node, is_held_here};
-use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
+use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Replaced, Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{Round, Step};
@@ -84,7 +84,7 @@ pub(super) struct Driver {
 }
 
 /// Why the control loop has ended.
-pub(super) enum End {
+pub(super) enum DriverExit {
     /// The node has stopped. The `Failure` is the error that stopped it, and is `None` after an
     /// operator's stop.
     Stopped(Option<Failure>, OldDaemons),
@@ -104,7 +104,7 @@ pub(super) struct Stop {
 
 impl Driver {
     /// Runs the loop. A new daemon first takes over from the old one.
-    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> End {
+    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> DriverExit {
         // Record the inputs without carrying out the core's outputs: during an upgrade, the new
         // daemon must send nothing before it has the old daemon's state.
         for input in self.services.listening_changes(&self.core, &self.node) {
@@ -114,7 +114,7 @@ impl Driver {
             inheritance.map(|inheritance| upgrade::take_over(&mut self, inheritance))
         {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
-            return End::Unused;
+            return DriverExit::Unused;
         }
         // Start storing events. After an upgrade this has no effect, because `take_over` has
         // already passed in the old daemon's events.
@@ -163,7 +163,7 @@ impl Driver {
                         .systemd
                         .tick(self.stop.is_some(), self.round.woke_at());
                     if let Some((new, reason)) = upgrade::continue_attempt(&mut self) {
-                        return End::Replaced(Box::new(upgrade::retire(self, new, reason)));
+                        return DriverExit::Replaced(Box::new(upgrade::retire(self, new, reason)));
                     }
                 }
                 Step::CloseListeners => self.services.proxy.close_listeners(),
@@ -189,7 +189,7 @@ impl Driver {
             .abandon_connections(&self.node.config.vip_addresses());
         // Stop counting the connections that the kernel forwards: other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
-        End::Stopped(
+        DriverExit::Stopped(
             self.stop.and_then(|stop| stop.error),
             self.services.old_daemons,
         )
@@ -831,7 +831,7 @@ impl Driver {
             }) => {
                 return upgrade::start_attempt(
                     self,
-                    Reason::Replace {
+                    StartReason::Replace {
                         changed: Some(changed),
                         requester,
                     },

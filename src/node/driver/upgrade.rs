@@ -15,8 +15,8 @@ use crate::report::SavedReport;
 use crate::setup::listeners::{Opened, Ports};
 use crate::setup::validation::Running;
 use crate::upgrade::{
-    Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Reason, Replaced,
-    Requester, Sockets, failure,
+    Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Replaced, Requester,
+    Sockets, StartReason, failure,
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::{Cause, SavedState, VipId};
@@ -55,10 +55,10 @@ pub(crate) struct Inheritance {
 // In the old daemon.
 
 /// Starts a new daemon. This one works as usual meanwhile.
-pub(super) fn start_attempt(driver: &mut Driver, reason: Reason) {
+pub(super) fn start_attempt(driver: &mut Driver, reason: StartReason) {
     let is_signal = matches!(
         reason,
-        Reason::Replace {
+        StartReason::Replace {
             requester: Requester { answer: None, .. },
             ..
         }
@@ -85,7 +85,7 @@ pub(super) fn start_attempt(driver: &mut Driver, reason: Reason) {
 
 fn start_thread(
     driver: &Driver,
-    reason: &Reason,
+    reason: &StartReason,
 ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
     let mut sockets = driver.admin.copy_sockets()?;
     sockets.add_copy(
@@ -104,10 +104,10 @@ fn start_thread(
             .node_port
             .as_ref()
             .map(|listener| listener.port),
-        is_trial: matches!(reason, Reason::Trial(_)),
+        is_trial: matches!(reason, StartReason::Trial(_)),
         running: Running::new(&driver.node, Ports::new(), driver.voters()),
     };
-    let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
+    let upgrade = matches!(reason, StartReason::Replace { changed: None, .. });
     NewDaemon::start(
         Arc::clone(&driver.launcher),
         upgrade,
@@ -119,7 +119,7 @@ fn start_thread(
 
 /// Passes the state to a new daemon once that is ready. Returns `Some` if the new daemon has
 /// accepted it; from then on this daemon must send nothing to other nodes.
-pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason)> {
+pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartReason)> {
     let mut attempt = driver.upgrade.take()?;
     match (hand_over(driver, &mut attempt), attempt.reason) {
         (Ok(false), reason) => {
@@ -127,7 +127,7 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, Reason
             driver.upgrade = Some(attempt);
             return None;
         }
-        (Ok(true), Reason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
+        (Ok(true), StartReason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
         (Ok(true), reason) => return Some((attempt.new?, reason)),
         (Err(refused), reason) => {
             // The kill fails only if the launcher is dead, and then this process dies too.
@@ -149,11 +149,13 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
         reload_again,
         ..
     } = *attempt;
-    let is_trial = matches!(attempt.reason, Reason::Trial(_));
+    let is_trial = matches!(attempt.reason, StartReason::Trial(_));
     let now = clock::now();
     let request = match &attempt.reason {
-        Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
-        Reason::Trial(_) => None,
+        StartReason::Replace { changed, requester } => {
+            Some((changed.clone(), requester.by.clone()))
+        }
+        StartReason::Trial(_) => None,
     };
     let Some(new) = attempt.ready_daemon(now)? else {
         return Ok(false);
@@ -201,15 +203,15 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
     }
 }
 
-fn report_refusal(driver: &mut Driver, reason: Reason, refused: ErrorReport) {
+fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport) {
     match reason {
-        Reason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
-        Reason::Trial(answer) => drop(answer.send(Err(refused))),
+        StartReason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
+        StartReason::Trial(answer) => drop(answer.send(Err(refused))),
     }
 }
 
 /// Ends everything except the open connections, after the new daemon has accepted the state.
-pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: Reason) -> Replaced {
+pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason) -> Replaced {
     driver.admin.pause.send_replace(true);
     drop(driver.network.gossip);
     let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
@@ -224,7 +226,7 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: Reason) -> 
     {
         driver.services.forwarding.stop();
     }
-    if let Reason::Replace {
+    if let StartReason::Replace {
         changed,
         requester: Requester { answer, .. },
     } = reason

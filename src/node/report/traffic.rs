@@ -54,7 +54,7 @@ impl TrafficWatch {
                     let silence = self.silences.entry(backend.id).or_default();
                     silence.update(counted, now);
                     if !service.replies {
-                        silence.row = None;
+                        silence.streak = None;
                     }
                 }
             }
@@ -74,7 +74,7 @@ impl TrafficWatch {
         );
         let has_lost_vip = !before.is_subset(&self.served);
         for service in &config.services {
-            if !self.has_row_in(service) {
+            if !self.has_streak_in(service) {
                 continue;
             }
             let in_use = core.pool(service.id).unwrap_or_default().backends_in_use();
@@ -82,24 +82,25 @@ impl TrafficWatch {
                 if let Some(silence) = self.silences.get_mut(&backend.id)
                     && (has_lost_vip || !in_use.contains(&backend.id))
                 {
-                    silence.row = None;
+                    silence.streak = None;
                 }
             }
         }
     }
 
-    fn has_row_in(&self, service: &config::Service) -> bool {
+    fn has_streak_in(&self, service: &config::Service) -> bool {
         let mut backends = service.backends.iter();
-        backends.any(|backend| self.row(backend.id).is_some())
+        backends.any(|backend| self.streak(backend.id).is_some())
     }
 
-    fn row(&self, backend: BackendId) -> Option<Row> {
-        self.silences.get(&backend)?.row
+    fn streak(&self, backend: BackendId) -> Option<Streak> {
+        self.silences.get(&backend)?.streak
     }
 
     pub(crate) fn is_silent(&self, backend: BackendId) -> bool {
-        self.row(backend).is_some_and(|row| {
-            row.connections >= SILENT_CONNECTIONS && row.last.since(row.first) >= SILENT_TIME
+        self.streak(backend).is_some_and(|streak| {
+            streak.connections >= SILENT_CONNECTIONS
+                && streak.last.since(streak.first) >= SILENT_TIME
         })
     }
 }
@@ -109,12 +110,12 @@ impl TrafficWatch {
 struct Silence {
     bytes_sent: u64,
     unanswered: u64,
-    row: Option<Row>,
+    streak: Option<Streak>,
 }
 
 /// A streak of connections that have ended without a reply since the backend last sent a byte.
 #[derive(Debug, Clone, Copy)]
-struct Row {
+struct Streak {
     connections: u64,
     first: Time,
     last: Time,
@@ -127,15 +128,15 @@ impl Silence {
             // The backend has sent data, which ends its streak of unanswered connections. If some
             // also ended unanswered since the last update, the order is unknown, and the data
             // counts as later.
-            self.row = None;
+            self.streak = None;
         } else if connections > 0 {
-            let row = self.row.get_or_insert(Row {
+            let streak = self.streak.get_or_insert(Streak {
                 connections: 0,
                 first: now,
                 last: now,
             });
-            row.connections += connections;
-            row.last = now;
+            streak.connections += connections;
+            streak.last = now;
         }
         self.bytes_sent = counted.bytes.sent;
         self.unanswered = counted.unanswered;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 
 use chinthe_config::ConnectionLog;
-use chinthe_proxy::{ConnectionRecord, End, Rejection, Served};
+use chinthe_proxy::{CloseReason, ConnectionRecord, Rejection, Served};
 use chinthe_report::telemetry::lines::{Field, Lines};
 use chinthe_report::telemetry::log::LineWriter;
 use chinthe_report::telemetry::milliseconds;
@@ -195,22 +195,22 @@ fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> S
 /// (`C`) or not (`D`).
 fn termination(record: &ConnectionRecord) -> &'static str {
     match record.end {
-        End::Closed => "--",
-        End::ClientReset => "CD",
-        End::BackendReset => "SD",
-        End::ClientTimeout => "cD",
-        End::ServerTimeout => "sD",
-        End::BackendDown => "DD",
-        End::BackendReturned => "UD",
-        End::Evicted => "RD",
-        End::Cut if record.served.is_some() => "KD",
-        End::Cut => "KC",
-        End::Rejected(Rejection::ClientGone) => "CC",
-        End::Rejected(Rejection::NoBackend) => "SC",
-        End::Rejected(Rejection::Resources) => "RC",
-        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader) => {
-            "PR"
-        }
+        CloseReason::Closed => "--",
+        CloseReason::ClientReset => "CD",
+        CloseReason::BackendReset => "SD",
+        CloseReason::ClientTimeout => "cD",
+        CloseReason::ServerTimeout => "sD",
+        CloseReason::BackendDown => "DD",
+        CloseReason::BackendReturned => "UD",
+        CloseReason::Evicted => "RD",
+        CloseReason::Cut if record.served.is_some() => "KD",
+        CloseReason::Cut => "KC",
+        CloseReason::Rejected(Rejection::ClientGone) => "CC",
+        CloseReason::Rejected(Rejection::NoBackend) => "SC",
+        CloseReason::Rejected(Rejection::Resources) => "RC",
+        CloseReason::Rejected(
+            Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader,
+        ) => "PR",
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
                 sent: 212,
             },
             duration: Duration::from_millis(1500),
-            end: End::Closed,
+            end: CloseReason::Closed,
             backend_connections: 3,
             service_connections: 4,
             node_connections: 5,
@@ -255,7 +255,7 @@ mod tests {
         );
         let refused = ConnectionRecord {
             served: None,
-            end: End::Rejected(Rejection::NoBackend),
+            end: CloseReason::Rejected(Rejection::NoBackend),
             ..record()
         };
         assert_eq!(

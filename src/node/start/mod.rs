@@ -19,7 +19,7 @@ use crate::cluster::adoption::Adoption;
 use crate::driver::health::Health;
 use crate::driver::network::Network;
 use crate::driver::upgrade::Inheritance;
-use crate::driver::{Driver, End};
+use crate::driver::{Driver, DriverExit};
 use crate::report::Reporter;
 use crate::report::event_history::EventHistory;
 use crate::report::observer::Observer;
@@ -133,7 +133,9 @@ fn run_daemon(
             // error.
             Ok(driver
                 .recv()
-                .map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
+                .map_or(DriverExit::Unused, |(driver, inheritance)| {
+                    driver.run(inheritance)
+                }))
         });
     let thread = thread.map_err(|error| thread_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
@@ -187,25 +189,26 @@ fn run_daemon(
     // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts
     // another daemon.
     let end = thread.join().unwrap_or_else(|_| std::process::abort());
-    let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
+    let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), OldDaemons::default()));
 
-    let has_stopped = matches!(end, End::Stopped(..));
-    let outcome = match end {
-        End::Stopped(error, old_daemons) => {
-            drain(&proxy, old_daemons);
-            drop(background);
-            error.map_or(Ok(()), Err)
-        }
-        End::Replaced(replaced) => replaced
-            .finish_connections(&proxy, background)
-            .map_err(|_| {
-                Failure::new(
-                    "an old daemon cuts its connections, because the new one has ended",
-                    "the log shows why",
-                )
-            }),
-        End::Unused => Ok(()),
-    };
+    let has_stopped = matches!(end, DriverExit::Stopped(..));
+    let outcome =
+        match end {
+            DriverExit::Stopped(error, old_daemons) => {
+                drain(&proxy, old_daemons);
+                drop(background);
+                error.map_or(Ok(()), Err)
+            }
+            DriverExit::Replaced(replaced) => replaced
+                .finish_connections(&proxy, background)
+                .map_err(|_| {
+                    Failure::new(
+                        "an old daemon cuts its connections, because the new one has ended",
+                        "the log shows why",
+                    )
+                }),
+            DriverExit::Unused => Ok(()),
+        };
     drop(proxy);
     if let Some(tracing) = tracing {
         tracing.finish();

@@ -35,7 +35,7 @@ pub(crate) struct Requester {
 
 /// Why a new daemon starts.
 #[derive(Debug)]
-pub(crate) enum Reason {
+pub(crate) enum StartReason {
     /// The new daemon replaces this one. `changed` lists the changed options if a reload needs the
     /// new daemon, and is `None` for an upgrade.
     Replace {
@@ -49,7 +49,7 @@ pub(crate) enum Reason {
 
 /// A running attempt to start a new daemon and pass the state to it.
 pub(crate) struct Attempt {
-    pub(crate) reason: Reason,
+    pub(crate) reason: StartReason,
     /// The thread that starts the new daemon and waits until it is ready.
     thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
     /// The new daemon, once it has reported that it is ready.
@@ -62,7 +62,10 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     /// Begins an attempt. `thread` is the result of [`NewDaemon::start`].
-    pub(crate) fn new(reason: Reason, thread: JoinHandle<Result<NewDaemon, ErrorReport>>) -> Self {
+    pub(crate) fn new(
+        reason: StartReason,
+        thread: JoinHandle<Result<NewDaemon, ErrorReport>>,
+    ) -> Self {
         Self {
             reason,
             thread: Some(thread),

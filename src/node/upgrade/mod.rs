@@ -35,7 +35,7 @@ use std::time::Duration;
 use chinthe_config::Failure;
 
 pub(crate) use self::admin_listeners::{AdminListeners, check_node_port_is_free};
-pub(crate) use self::attempt::{Attempt, NewDaemon, Reason, Requester};
+pub(crate) use self::attempt::{Attempt, NewDaemon, Requester, StartReason};
 pub(crate) use self::inherited::Inherited;
 pub(crate) use self::link::{Link, Message, Predecessor};
 pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_list};

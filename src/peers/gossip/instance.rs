@@ -69,7 +69,7 @@ pub(super) enum Failure {
 }
 
 /// Why an instance has ended without a failure.
-pub(super) enum End {
+pub(super) enum InstanceExit {
     /// The node has left.
     Left,
     /// The node has another address. The next instance publishes it.
@@ -122,7 +122,7 @@ pub(super) async fn run(
     generation: u64,
     mut address: watch::Receiver<SocketAddr>,
     mut leave: watch::Receiver<Option<Duration>>,
-) -> Result<End, Failure> {
+) -> Result<InstanceExit, Failure> {
     let own_address = *address.borrow_and_update();
     let published = lock(&context.shared.values).clone();
     let values = published
@@ -174,9 +174,9 @@ pub(super) async fn run(
                 if let Some(timeout) = timeout {
                     instance.leave(Instant::now() + timeout).await?;
                 }
-                return Ok(End::Left);
+                return Ok(InstanceExit::Left);
             }
-            Ok(()) = address.changed() => return Ok(End::Moved),
+            Ok(()) = address.changed() => return Ok(InstanceExit::Moved),
             _ = ticks.tick() => {
                 context.channel.report_traffic();
                 context.shared.report_busy(&context.report);

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::directory::{Directory, MAX_GENERATION};
-use super::instance::{self, End, Failure};
+use super::instance::{self, Failure, InstanceExit};
 use super::transport::{SealedChannel, lock};
 use super::{Report, Reporter, Shared};
 use crate::Identity;
@@ -67,8 +67,8 @@ pub(super) async fn run(
             leave.clone(),
         );
         let cause = match tokio::spawn(instance).await {
-            Ok(Ok(End::Left)) => return,
-            Ok(Ok(End::Moved)) => continue,
+            Ok(Ok(InstanceExit::Left)) => return,
+            Ok(Ok(InstanceExit::Moved)) => continue,
             Ok(Err(failure)) => {
                 if let Failure::Outranked(other) = failure {
                     generation = generation.max(other);

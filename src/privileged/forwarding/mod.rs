@@ -56,7 +56,7 @@ pub use self::protocol::{
 
 // These types are public only for the simulator.
 pub use self::conntrack::{Entry, EntryState};
-pub use self::protocol::{Change, Connection, Key, Message};
+pub use self::protocol::{Connection, ConnectionChange, Key, Message};
 pub use self::replica::{KernelChange, Replica};
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.

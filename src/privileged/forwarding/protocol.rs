@@ -214,7 +214,7 @@ impl Key {
 
 /// One item in the replication stream from a node to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum ConnectionChange {
     /// The sender now holds the VIPs with these addresses, and no others.
     Held(BTreeSet<IpAddr>),
     /// A bulk sync begins: all connections that the node has follow.
@@ -257,6 +257,6 @@ pub enum Message {
         /// The position in the stream, from 0.
         number: u64,
         /// The changes, in the order in which they happened.
-        changes: Vec<Change>,
+        changes: Vec<ConnectionChange>,
     },
 }

@@ -16,7 +16,7 @@ use crate::launcher::scope::Scope;
 use super::conntrack::{ConntrackEntry, Entry, EntryState};
 use super::expected::Repair;
 use super::limits;
-use super::protocol::{Change, Connection, DesiredState, Message};
+use super::protocol::{Connection, ConnectionChange, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
 /// The shortest and the longest interval of the periodic comparison with a conntrack dump. It has
@@ -133,7 +133,7 @@ impl Reconciler {
     ) {
         if let Message::Changes { changes, .. } = &mut message {
             changes.retain(|change| match change {
-                Change::Open(connection) => {
+                ConnectionChange::Open(connection) => {
                     self.replica.has(connection) || limits::allows(scope, connection)
                 }
                 _ => true,

@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::conntrack::{Entry, EntryState};
-use super::protocol::{Change, Connection, Count, Key, Message};
+use super::protocol::{Connection, ConnectionChange, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use chinthe_core::Transfers;
 
@@ -218,7 +218,7 @@ impl Replica {
         self.released
             .extend(self.held.difference(held).map(|vip| (*vip, now)));
         self.held.clone_from(held);
-        self.send_to_peers(&Change::Held(held.clone()));
+        self.send_to_peers(&ConnectionChange::Held(held.clone()));
         self.moved.extend(
             self.open
                 .keys()
@@ -400,7 +400,7 @@ impl Replica {
         if !self.holds(connection.key()) {
             self.moved.push_back(connection.key());
         }
-        self.send_to_peers(&Change::Open(connection));
+        self.send_to_peers(&ConnectionChange::Open(connection));
     }
 
     /// Handles a message of another node's forwarder.
@@ -418,7 +418,9 @@ impl Replica {
                     // Begin the stream with the VIPs that this node has just released. After a
                     // split brain this node has yielded before the stream begins, and the remaining
                     // holder still has to learn that its connections have moved.
-                    let mut changes = vec![Change::Held(self.released.keys().copied().collect())];
+                    let mut changes = vec![ConnectionChange::Held(
+                        self.released.keys().copied().collect(),
+                    )];
                     changes.extend(bulk_sync(&self.held, &self.open));
                     peer.outgoing = Some(Outgoing::new(stream, changes));
                     // A peer that asks for a new stream has probably restarted, and has lost its
@@ -458,12 +460,12 @@ impl Replica {
                 .any(|peer| peer.is_complete && peer.held.contains(&vip))
     }
 
-    fn apply(&mut self, from: IpAddr, change: Change, now: Instant) {
+    fn apply(&mut self, from: IpAddr, change: ConnectionChange, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
         match change {
-            Change::Held(held) => {
+            ConnectionChange::Held(held) => {
                 let taken = &held - &peer.held;
                 let moved = self.open.iter().filter(|(key, known)| {
                     known.began.is_some() && taken.contains(&key.frontend.ip())
@@ -471,12 +473,12 @@ impl Replica {
                 self.moved.extend(moved.map(|(key, _)| key));
                 peer.held = held;
             }
-            Change::Begin => {
+            ConnectionChange::Begin => {
                 peer.synced = Some((now, BTreeSet::new()));
                 self.lacks_connections |=
                     !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
             }
-            Change::Open(connection) => {
+            ConnectionChange::Open(connection) => {
                 let key = connection.key();
                 let vip = connection.frontend.ip();
                 let bulk_sync = peer.synced.as_mut().map(|(began, keys)| {
@@ -506,7 +508,7 @@ impl Replica {
                     }
                 }
             }
-            Change::Closed(key) => {
+            ConnectionChange::Closed(key) => {
                 // Ignore the close if this holder has only just established the connection: the
                 // former holder then means an earlier connection from the same client port.
                 let began = self.open.get(&key).and_then(|known| known.began);
@@ -514,7 +516,7 @@ impl Replica {
                     self.remove_replica(key);
                 }
             }
-            Change::Complete => {
+            ConnectionChange::Complete => {
                 let Some((began, synced)) = peer.synced.take() else {
                     return;
                 };
@@ -537,7 +539,7 @@ impl Replica {
                 absent.sort_unstable_by_key(|known| known.connection);
                 for known in absent {
                     if known.is_newer_than(began) {
-                        self.send_to_peers(&Change::Open(known.connection));
+                        self.send_to_peers(&ConnectionChange::Open(known.connection));
                     } else {
                         self.remove_replica(known.connection.key());
                     }
@@ -558,7 +560,7 @@ impl Replica {
             self.add_replica(connection);
             // Send the connection to all peers, because this node's bulk sync lacked it and may
             // have removed it there.
-            self.send_to_peers(&Change::Open(connection));
+            self.send_to_peers(&ConnectionChange::Open(connection));
         }
     }
 
@@ -727,7 +729,7 @@ impl Replica {
             if let Some(recovery) = &mut self.recovery {
                 recovery.ended.insert(key);
             }
-            self.send_to_peers(&Change::Closed(key));
+            self.send_to_peers(&ConnectionChange::Closed(key));
         }
     }
 
@@ -775,7 +777,7 @@ impl Replica {
         self.kernel_changes.push(KernelChange::Add(connection));
     }
 
-    fn send_to_peers(&mut self, change: &Change) {
+    fn send_to_peers(&mut self, change: &ConnectionChange) {
         for outgoing in self.streams_mut() {
             outgoing.add(change.clone());
         }
@@ -784,7 +786,7 @@ impl Replica {
 
 /// The changes of a bulk sync: the held VIPs, and all connections that are old enough to be
 /// replicated.
-fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<Change> {
+fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<ConnectionChange> {
     let mut connections: Vec<Connection> = open
         .values()
         .filter(|known| !known.is_young)
@@ -792,12 +794,15 @@ fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<Change>
         .collect();
     // Sort, because the order of a `HashMap` is random and the simulator has to be deterministic.
     connections.sort_unstable();
-    let connections = connections.into_iter().map(Change::Open);
-    [Change::Held(held.clone()), Change::Begin]
-        .into_iter()
-        .chain(connections)
-        .chain([Change::Complete])
-        .collect()
+    let connections = connections.into_iter().map(ConnectionChange::Open);
+    [
+        ConnectionChange::Held(held.clone()),
+        ConnectionChange::Begin,
+    ]
+    .into_iter()
+    .chain(connections)
+    .chain([ConnectionChange::Complete])
+    .collect()
 }
 
 #[cfg(test)]
@@ -1374,9 +1379,11 @@ mod tests {
 
             let arrives = |cluster: &mut Cluster| {
                 let now = cluster.now;
-                cluster
-                    .node(22)
-                    .apply(address(21, 0).ip(), Change::Closed(reused.key()), now);
+                cluster.node(22).apply(
+                    address(21, 0).ip(),
+                    ConnectionChange::Closed(reused.key()),
+                    now,
+                );
             };
 
             if !are_events_first {

@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::protocol::{Change, Message};
+use super::protocol::{ConnectionChange, Message};
 
 /// The number of changes per message. A message fits into an Ethernet frame.
 const MAX_CHANGES: usize = 18;
@@ -41,10 +41,10 @@ pub(super) struct Outgoing {
     pub(super) stream: u64,
     /// The number of the next new message.
     next: u64,
-    waiting: VecDeque<Change>,
+    waiting: VecDeque<ConnectionChange>,
     max_waiting: usize,
     /// Messages that are not confirmed, and when they were first sent.
-    sent: BTreeMap<u64, (Vec<Change>, Instant)>,
+    sent: BTreeMap<u64, (Vec<ConnectionChange>, Instant)>,
     repeated_at: Option<Instant>,
     /// The number of unconfirmed changes up to the end of the latest bulk sync.
     bulk_sync_left: usize,
@@ -53,7 +53,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(stream: u64, changes: Vec<Change>) -> Self {
+    pub(super) fn new(stream: u64, changes: Vec<ConnectionChange>) -> Self {
         let max_waiting = changes.len() + MAX_WAITING;
         Self {
             stream,
@@ -67,11 +67,11 @@ impl Outgoing {
         }
     }
 
-    pub(super) fn add(&mut self, change: Change) {
+    pub(super) fn add(&mut self, change: ConnectionChange) {
         self.waiting.push_back(change);
     }
 
-    pub(super) fn add_bulk_sync(&mut self, changes: &[Change]) {
+    pub(super) fn add_bulk_sync(&mut self, changes: &[ConnectionChange]) {
         self.waiting.extend(changes.iter().cloned());
         self.bulk_sync_left = self.unconfirmed();
         self.max_waiting = changes.len() + MAX_WAITING;
@@ -145,7 +145,7 @@ impl Outgoing {
         }
         let first = self.sent.keys().next().copied().unwrap_or(self.next);
         while !self.waiting.is_empty() && self.next - first < WINDOW {
-            let changes: Vec<Change> = self
+            let changes: Vec<ConnectionChange> = self
                 .waiting
                 .drain(..self.waiting.len().min(MAX_CHANGES))
                 .collect();
@@ -171,7 +171,7 @@ pub(super) struct Incoming {
     next: u64,
     /// Messages that have arrived out of order, by number. They wait until the gap before them is
     /// filled.
-    early: BTreeMap<u64, Vec<Change>>,
+    early: BTreeMap<u64, Vec<ConnectionChange>>,
     /// When this end last sent `Start` or `Next`.
     sent_at: Option<Instant>,
     /// A message has arrived since the last confirmation was sent.
@@ -210,8 +210,8 @@ impl Incoming {
         &mut self,
         stream: u64,
         number: u64,
-        changes: Vec<Change>,
-    ) -> Vec<Change> {
+        changes: Vec<ConnectionChange>,
+    ) -> Vec<ConnectionChange> {
         if stream != self.stream {
             return Vec::new();
         }
@@ -260,9 +260,9 @@ mod tests {
     use super::*;
     use crate::forwarding::Key;
 
-    fn change(port: u16) -> Change {
+    fn change(port: u16) -> ConnectionChange {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
-        Change::Closed(Key {
+        ConnectionChange::Closed(Key {
             client,
             frontend: client,
         })
@@ -283,10 +283,10 @@ mod tests {
     /// Passes messages between the two ends until all changes have arrived. `arrives` decides for
     /// each datagram.
     fn exchange(
-        changes: &[Change],
+        changes: &[ConnectionChange],
         (outgoing, incoming): (&mut Outgoing, &mut Incoming),
         mut arrives: impl FnMut() -> bool,
-    ) -> Vec<Change> {
+    ) -> Vec<ConnectionChange> {
         let mut received = Vec::new();
         let mut now = Instant::now();
         for change in changes {
@@ -327,7 +327,7 @@ mod tests {
             count in 0u16..3000,
             lost in prop::collection::vec(prop::bool::weighted(0.2), 50),
         ) {
-            let changes: Vec<Change> = (0..count).map(change).collect();
+            let changes: Vec<ConnectionChange> = (0..count).map(change).collect();
             let mut lost = lost.into_iter().chain([false]).cycle();
             let mut outgoing = Outgoing::new(7, Vec::new());
             let mut incoming = Incoming::new(7);

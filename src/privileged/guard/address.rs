@@ -117,7 +117,7 @@ pub(super) struct Neighbour {
 
 /// A netlink notification about an interface or its addresses. It can be outdated when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum InterfaceEvent {
     /// An address of this interface was added or removed.
     Address {
         interface: u32,
@@ -151,7 +151,10 @@ pub(super) struct Link {
 impl Kernel {
     /// Opens the netlink sockets. Also returns the stream of changes of interfaces and addresses.
     /// Needs a tokio runtime.
-    pub(super) fn open() -> io::Result<(Self, impl futures_util::Stream<Item = Change> + Unpin)> {
+    pub(super) fn open() -> io::Result<(
+        Self,
+        impl futures_util::Stream<Item = InterfaceEvent> + Unpin,
+    )> {
         let groups = [
             MulticastGroup::Link,
             MulticastGroup::Ipv4Ifaddr,
@@ -309,21 +312,21 @@ fn encode(request: RouteNetlinkMessage, flags: u16, sequence: usize) -> Vec<u8> 
     bytes
 }
 
-fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
+fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent> {
     let message = match payload {
         NetlinkPayload::InnerMessage(message) => message,
-        NetlinkPayload::Overrun(_) => return Some(Change::Unknown),
+        NetlinkPayload::Overrun(_) => return Some(InterfaceEvent::Unknown),
         _ => return None,
     };
     match message {
         RouteNetlinkMessage::NewAddress(message) if is_lease(&message) => None,
         RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
-            Some(Change::Address {
+            Some(InterfaceEvent::Address {
                 interface: message.header.index,
             })
         }
-        RouteNetlinkMessage::NewLink(message) => Some(Change::Link(link(&message))),
-        RouteNetlinkMessage::DelLink(message) => Some(Change::LinkRemoved {
+        RouteNetlinkMessage::NewLink(message) => Some(InterfaceEvent::Link(link(&message))),
+        RouteNetlinkMessage::DelLink(message) => Some(InterfaceEvent::LinkRemoved {
             interface: message.header.index,
         }),
         _ => None,

@@ -9,7 +9,7 @@ use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, read_to_end, refusing, reset,
     targets,
 };
-use crate::{ConnectionRecord, End, Pool, Rejection};
+use crate::{CloseReason, ConnectionRecord, Pool, Rejection};
 use chinthe_config::{self as config, Timeouts};
 use chinthe_core::BackendId;
 
@@ -59,7 +59,7 @@ fn a_record_has_client_backend_times_and_bytes() {
     );
     assert_eq!(
         (record.end, record.service.name.as_str()),
-        (End::Closed, "web")
+        (CloseReason::Closed, "web")
     );
     assert_eq!(
         (
@@ -85,10 +85,10 @@ fn the_end_of_a_connection_names_the_side_that_has_reset_it() {
     };
     let (client, _server) = connect();
     reset(client);
-    assert_eq!(record(&service).end, End::ClientReset);
+    assert_eq!(record(&service).end, CloseReason::ClientReset);
     let (_client, server) = connect();
     reset(server);
-    assert_eq!(record(&service).end, End::BackendReset);
+    assert_eq!(record(&service).end, CloseReason::BackendReset);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn the_end_of_a_connection_names_the_timeout() {
     let mut server = connections.recv_timeout(LONG).unwrap();
     assert_eq!(server.read(&mut [0]).unwrap(), 0);
     drop(server);
-    assert_eq!(record(&service).end, End::ClientTimeout);
+    assert_eq!(record(&service).end, CloseReason::ClientTimeout);
 
     let service = start(
         backend.address,
@@ -115,7 +115,7 @@ fn the_end_of_a_connection_names_the_timeout() {
         },
     );
     let _client = service.connect();
-    assert_eq!(record(&service).end, End::ServerTimeout);
+    assert_eq!(record(&service).end, CloseReason::ServerTimeout);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_client_without_a_backend_has_a_record_too() {
     let record = record(&service);
     assert_eq!(
         (record.served, record.end),
-        (None, End::Rejected(Rejection::NoBackend))
+        (None, CloseReason::Rejected(Rejection::NoBackend))
     );
 }
 
@@ -140,7 +140,7 @@ fn a_connection_that_is_cut_has_a_record() {
         closed: vec![echo.address],
         ..Pool::default()
     });
-    assert_eq!(record(&service).end, End::BackendDown);
+    assert_eq!(record(&service).end, CloseReason::BackendDown);
     service.set_pool(&Pool {
         targets: targets(&[(echo.address, 1)]),
         ..Pool::default()
@@ -149,5 +149,5 @@ fn a_connection_that_is_cut_has_a_record() {
     exchange_byte(&mut client);
     let Service { proxy, log, .. } = service;
     proxy.stop(Duration::ZERO);
-    assert_eq!(log.recv_timeout(LONG).unwrap().end, End::Cut);
+    assert_eq!(log.recv_timeout(LONG).unwrap().end, CloseReason::Cut);
 }

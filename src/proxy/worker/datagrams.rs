@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
-use super::{End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, WorkerContext};
+use super::{
+    CloseReason, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, WorkerContext,
+};
 use chinthe_core::Time;
 use chinthe_wire::path_check;
 
@@ -144,7 +146,7 @@ impl Sessions {
                 if let Some(session) = &mut self.slots[slot]
                     && let Err(rejection) = session.send(bytes, context)
                 {
-                    self.end(slot, End::Rejected(rejection), context);
+                    self.end(slot, CloseReason::Rejected(rejection), context);
                 }
             }
             Err(Rejection::NoBackend)
@@ -182,7 +184,7 @@ impl Sessions {
             && let Err(rejection) =
                 session.relay_answers(&listener.socket, &mut self.buffer, context)
         {
-            self.end(slot, End::Rejected(rejection), context);
+            self.end(slot, CloseReason::Rejected(rejection), context);
         }
     }
 
@@ -289,7 +291,7 @@ impl Sessions {
     /// Ends the service's session that has been idle longest. False if it has none.
     fn evict(&mut self, service: ServiceIndex, context: &WorkerContext) -> bool {
         let slot = self.idle_longest(service, |_| true);
-        slot.inspect(|slot| self.end(*slot, End::Evicted, context))
+        slot.inspect(|slot| self.end(*slot, CloseReason::Evicted, context))
             .is_some()
     }
 
@@ -319,7 +321,7 @@ impl Sessions {
         }
     }
 
-    fn end(&mut self, slot: usize, end: End, context: &WorkerContext) {
+    fn end(&mut self, slot: usize, end: CloseReason, context: &WorkerContext) {
         let Some(session) = self.slots[slot].take() else {
             return;
         };
@@ -328,7 +330,7 @@ impl Sessions {
         }
         self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
         self.free.push(slot);
-        if let End::Rejected(rejection) = end {
+        if let CloseReason::Rejected(rejection) = end {
             context
                 .shared
                 .shortages
@@ -340,7 +342,7 @@ impl Sessions {
 
     pub(super) fn end_all(
         &mut self,
-        end: End,
+        end: CloseReason,
         context: &WorkerContext,
         is_selected: impl Fn(&Session) -> bool,
     ) {
@@ -355,7 +357,9 @@ impl Sessions {
     pub(super) fn follow_listeners(&mut self, listeners: &[Listener], context: &WorkerContext) {
         let is_closed = |client: Client| find_listener(listeners, client.listener).is_none();
         self.waiting.retain(|waiting| !is_closed(waiting.client));
-        self.end_all(End::Cut, context, |session| is_closed(session.client));
+        self.end_all(CloseReason::Cut, context, |session| {
+            is_closed(session.client)
+        });
     }
 
     /// Ends the sessions of lost backends. The client's next datagram begins a session at another
@@ -371,7 +375,7 @@ impl Sessions {
                 .filter(|_| !self.leaving.contains(&slot))
             {
                 // A backend that an operator has taken out of use still answers.
-                Some(End::BackendDown) if session.lacks_answer() && context.now < until => {
+                Some(CloseReason::BackendDown) if session.lacks_answer() && context.now < until => {
                     self.by_client.remove(&session.client);
                     self.leaving.insert(slot);
                     self.leave_at = self.leave_at.max(Some(until));
@@ -396,12 +400,12 @@ impl Sessions {
             let timeout = idle_timeout(service, context);
             while let Some(slot) = self.idle_longest(service, |at| at + timeout <= now) {
                 // UDP has no other orderly end.
-                self.end(slot, End::Closed, context);
+                self.end(slot, CloseReason::Closed, context);
             }
         }
         if self.leave_at.take_if(|at| *at <= now).is_some() {
             while let Some(slot) = self.leaving.first().copied() {
-                self.end(slot, End::BackendDown, context);
+                self.end(slot, CloseReason::BackendDown, context);
             }
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
@@ -418,7 +422,7 @@ impl Sessions {
         }
         if self.sweep_at.is_some_and(|at| at <= now) {
             self.sweep_at = Some(now + SWEEP_INTERVAL);
-            self.end_all(End::Closed, context, |session| {
+            self.end_all(CloseReason::Closed, context, |session| {
                 !session.lacks_answer() && !session.is_recent(now)
             });
         }

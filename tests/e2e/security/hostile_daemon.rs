@@ -15,7 +15,7 @@ use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Incarnation, Mac, MemberId, TcpConnection, Time, VipId};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 use chinthe_privileged::forwarding::{
-    self, Change, Connection, DesiredState, ForwarderReport, Frontend, Message,
+    self, Connection, ConnectionChange, DesiredState, ForwarderReport, Frontend, Message,
 };
 use chinthe_privileged::guard::{GuardConfig, Order};
 use chinthe_privileged::launcher::channel::{Channel, Received};
@@ -618,7 +618,7 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         .copied()
         .chain([(service, (own, SSH).into()), (service, web1)]);
     let connections = (5000..).zip(replicas).map(|(port, (frontend, backend))| {
-        Change::Open(Connection {
+        ConnectionChange::Open(Connection {
             client: ([10, 0, 0, 1], port).into(),
             frontend,
             backend,
@@ -626,15 +626,15 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         })
     });
     let changes = [
-        Change::Held([VIP.into(), own, FOREIGN].into()),
-        Change::Begin,
+        ConnectionChange::Held([VIP.into(), own, FOREIGN].into()),
+        ConnectionChange::Begin,
     ]
     .into_iter()
     .chain(connections);
     let message = Message::Changes {
         stream,
         number: 0,
-        changes: changes.chain([Change::Complete]).collect(),
+        changes: changes.chain([ConnectionChange::Complete]).collect(),
     };
     for message in [vec![0xff; 100], postcard::to_stdvec(&message)?] {
         forwarder.send(

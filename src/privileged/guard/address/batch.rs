@@ -42,12 +42,12 @@ const RULE_PRIORITY: u32 = 32_765;
 /// does not stop the others.
 #[derive(Default)]
 pub(crate) struct Batch {
-    changes: Vec<Change>,
+    changes: Vec<BatchItem>,
     /// The lifetime of the addresses that the batch adds, in seconds.
     lease_seconds: u32,
 }
 
-struct Change {
+struct BatchItem {
     /// The address under which a refusal of this change is reported.
     address: IpAddr,
     /// The route from `vip.routes` that this change is about, if any. The error message names it.
@@ -58,7 +58,7 @@ struct Change {
     harmless: &'static [i32],
 }
 
-impl Change {
+impl BatchItem {
     fn refusal(&self, error: io::Error) -> (IpAddr, io::Error) {
         match self.route {
             Some(route) => (
@@ -188,7 +188,7 @@ impl Batch {
     pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
         let message = NewRoute(message);
         let harmless = &[EEXIST];
-        self.changes.push(Change {
+        self.changes.push(BatchItem {
             address: ANY_ROUTE,
             route: Some(route),
             message,
@@ -200,7 +200,7 @@ impl Batch {
     pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
         let message = DelRoute(message);
         let harmless = &[ESRCH, EOPNOTSUPP];
-        self.changes.push(Change {
+        self.changes.push(BatchItem {
             address: ANY_ROUTE,
             route: Some(route),
             message,
@@ -308,7 +308,7 @@ impl Batch {
         flags: u16,
         harmless: &'static [i32],
     ) {
-        self.changes.push(Change {
+        self.changes.push(BatchItem {
             address,
             route: None,
             message,
@@ -334,7 +334,7 @@ impl Batch {
                 }
                 Err(error) => {
                     let error =
-                        |change: &Change| change.refusal(io::Error::other(error.to_string()));
+                        |change: &BatchItem| change.refusal(io::Error::other(error.to_string()));
                     refused.extend(changes.iter().map(error));
                 }
             }
@@ -345,7 +345,7 @@ impl Batch {
 
 /// Encodes the changes as one netlink request. Each message has its index as its sequence number,
 /// and only the last one asks for an acknowledgement.
-fn encode(changes: &[Change]) -> Vec<u8> {
+fn encode(changes: &[BatchItem]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (sequence, change) in changes.iter().enumerate() {
         let acknowledge = if sequence + 1 == changes.len() {

@@ -26,7 +26,7 @@ use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
 use chinthe_core::timing::Timing;
 
-use super::address::{Change, Link};
+use super::address::{InterfaceEvent, Link};
 use super::requests::{PendingReply, Requests};
 
 pub(super) use self::table::{FencedVip, Table};
@@ -100,9 +100,9 @@ impl Fence {
 
     /// Schedules a new installation of the fence if an interface was added or renamed. It waits
     /// `SETTLE_TIME` for further ones.
-    pub(super) fn record_change(&mut self, change: &Change, now: Time) {
+    pub(super) fn record_change(&mut self, change: &InterfaceEvent, now: Time) {
         match change {
-            Change::Link(link) => {
+            InterfaceEvent::Link(link) => {
                 let is_outdated =
                     self.interfaces.get(&link.index) != link.needs_fence.then_some(&link.name);
                 if is_outdated && self.is_installed() {
@@ -111,8 +111,8 @@ impl Fence {
             }
             // The kernel removes the fence's hooks together with the interface, so only the record
             // has to go.
-            Change::LinkRemoved { interface } => drop(self.interfaces.remove(interface)),
-            Change::Address { .. } | Change::Unknown => {}
+            InterfaceEvent::LinkRemoved { interface } => drop(self.interfaces.remove(interface)),
+            InterfaceEvent::Address { .. } | InterfaceEvent::Unknown => {}
         }
     }
 

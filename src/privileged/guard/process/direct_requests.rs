@@ -23,7 +23,7 @@ const MAX_REQUESTS: usize = 256;
 const PERIOD: Duration = Duration::from_millis(50);
 
 /// A machine's address, and its MAC address if it is known.
-type Target = (IpAddr, Option<Mac>);
+type Recipient = (IpAddr, Option<Mac>);
 
 /// Sends the direct ARP and ND requests that follow an announcement, with a rate limit.
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl DirectRequests {
         let gateways = routing
             .gateways(open.link.index)
             .map(|gateway| (gateway, known.remove(&gateway).flatten()));
-        let mut gateways: Vec<Target> = gateways.collect();
+        let mut gateways: Vec<Recipient> = gateways.collect();
         // Skip machines without a known MAC address, and the cluster's own nodes, which accept
         // gratuitous ARP.
         known.retain(|_, mac| mac.is_some_and(|mac| !reachability.is_node(mac)));
@@ -75,10 +75,10 @@ impl DirectRequests {
     fn choose(
         &mut self,
         vips: &[IpAddr],
-        gateways: &[Target],
-        others: &[Target],
+        gateways: &[Recipient],
+        others: &[Recipient],
         now: Time,
-    ) -> Vec<(IpAddr, Target)> {
+    ) -> Vec<(IpAddr, Recipient)> {
         if now >= self.period_ends_at {
             self.period_ends_at = now + PERIOD;
             self.sent_in_period = 0;
@@ -90,7 +90,7 @@ impl DirectRequests {
             for gateway in gateways.by_ref().take(MAX_GATEWAYS) {
                 requests.extend(vips.iter().map(|vip| (*vip, *gateway)));
             }
-            let others: Vec<&Target> = gateways
+            let others: Vec<&Recipient> = gateways
                 .chain(others.iter().filter(|(address, _)| is_version(address)))
                 .collect();
             let pairs = vips.len() * others.len();
@@ -122,7 +122,7 @@ mod tests {
         let vips: Vec<IpAddr> = (1..=20)
             .map(|host| IpAddr::from([192, 0, 2, host]))
             .collect();
-        let others: Vec<Target> = (101..=130)
+        let others: Vec<Recipient> = (101..=130)
             .map(|host| (IpAddr::from([192, 0, 2, host]), None))
             .collect();
         let gateways = [

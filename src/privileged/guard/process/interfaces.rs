@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use super::reporter::{KernelError, Reporter, and_more};
-use crate::guard::address::{Change, InterfaceAddress, Kernel, Link};
+use crate::guard::address::{InterfaceAddress, InterfaceEvent, Kernel, Link};
 use crate::guard::clock::now;
 use crate::guard::echo::Echo;
 use crate::guard::neighbours::Neighbours;
@@ -396,22 +396,23 @@ impl Interfaces {
 
     /// Records the MAC addresses in the kernel's events. Returns the indexes in `all` of the
     /// interfaces that may have changed.
-    pub(super) fn record_changes(&mut self, changes: &[Change]) -> BTreeSet<usize> {
+    pub(super) fn record_changes(&mut self, changes: &[InterfaceEvent]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
         for change in changes {
             match change {
-                Change::Link(link) => drop(self.own_macs.insert(link.index, link.mac)),
-                Change::LinkRemoved { interface } => drop(self.own_macs.remove(interface)),
-                Change::Address { .. } | Change::Unknown => {}
+                InterfaceEvent::Link(link) => drop(self.own_macs.insert(link.index, link.mac)),
+                InterfaceEvent::LinkRemoved { interface } => drop(self.own_macs.remove(interface)),
+                InterfaceEvent::Address { .. } | InterfaceEvent::Unknown => {}
             }
             let is_affected = |interface: &Interface| match change {
-                Change::Address { interface: index } | Change::LinkRemoved { interface: index } => {
-                    interface.index() == *index
-                }
+                InterfaceEvent::Address { interface: index }
+                | InterfaceEvent::LinkRemoved { interface: index } => interface.index() == *index,
                 // Any link event may concern a missing interface. Comparing names is not enough,
                 // because the configuration can use an alternative name.
-                Change::Link(link) => interface.open.is_none() || interface.index() == link.index,
-                Change::Unknown => true,
+                InterfaceEvent::Link(link) => {
+                    interface.open.is_none() || interface.index() == link.index
+                }
+                InterfaceEvent::Unknown => true,
             };
             affected.extend((0..self.all.len()).filter(|at| is_affected(&self.all[*at])));
         }

@@ -31,7 +31,7 @@ use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
 use chinthe_core::guard::{Action, Event, Guard, Report};
 
-use super::address::Change;
+use super::address::InterfaceEvent;
 use super::clock::now;
 use super::fence::Table;
 use super::protocol::Order;
@@ -79,7 +79,7 @@ struct GuardProcess {
 
 impl GuardProcess {
     /// Runs until the daemon is gone.
-    async fn run(mut self, changes: impl Stream<Item = Change> + Unpin) -> io::Result<()> {
+    async fn run(mut self, changes: impl Stream<Item = InterfaceEvent> + Unpin) -> io::Result<()> {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
         let mut network_readable = true;
         let mut rules_changed = true;
@@ -375,7 +375,7 @@ impl GuardProcess {
 
     /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and
     /// reports it.
-    async fn follow_interfaces(&mut self, changes: Option<&[Change]>) {
+    async fn follow_interfaces(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),
             None => (0..self.interfaces.all.len()).collect(),
@@ -386,7 +386,7 @@ impl GuardProcess {
             self.firewall.fence.record_change(change, now());
             self.routing.mark_outdated();
         }
-        let mut is_replaced = changes.contains(&Change::Unknown);
+        let mut is_replaced = changes.contains(&InterfaceEvent::Unknown);
         let mut newly_usable = Vec::new();
         for at in affected {
             let Some(update) = self.interfaces.update(at).await else {
@@ -411,7 +411,7 @@ impl GuardProcess {
         if is_replaced
             || changes
                 .iter()
-                .any(|change| matches!(change, Change::Address { .. }))
+                .any(|change| matches!(change, InterfaceEvent::Address { .. }))
         {
             self.foreign.check_at = Some(now());
             self.reporter.add(&Report::NetworkChanged);

@@ -41,13 +41,13 @@ pub(super) struct Spreading {
     installed: Vec<SpreadVip>,
     /// Shares or interfaces may have changed since the rules were last compared with them.
     pub(super) is_outdated: bool,
-    step: Step,
+    step: CheckStep,
     step_at: Time,
 }
 
 /// The next step in a round of the check: send the test datagrams, request the sets of answered
 /// addresses, or read them.
-enum Step {
+enum CheckStep {
     Send,
     Dump,
     Read([PendingReply; 2]),
@@ -78,7 +78,7 @@ impl Spreading {
             awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
             is_outdated: true,
-            step: Step::Send,
+            step: CheckStep::Send,
             step_at: Time::ZERO,
         }
     }
@@ -130,26 +130,26 @@ impl Spreading {
         }
         let name = tables.name(Part::Spreading);
         let pause = match &mut self.step {
-            Step::Send => {
+            CheckStep::Send => {
                 tables
                     .requests
                     .send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
                 if self.send_checks(&vips, interfaces) {
-                    self.step = Step::Dump;
+                    self.step = CheckStep::Dump;
                     STEP
                 } else {
                     LEASE_RENEWAL
                 }
             }
-            Step::Dump => {
-                self.step = Step::Read(
+            CheckStep::Dump => {
+                self.step = CheckStep::Read(
                     spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)),
                 );
                 STEP
             }
             // The IPv6 dump was requested last, and the kernel answers in order. So when it has
             // arrived, both have.
-            Step::Read([ipv4, ipv6]) => match ipv6.take() {
+            CheckStep::Read([ipv4, ipv6]) => match ipv6.take() {
                 None => STEP,
                 Some(last) => {
                     let replies = ipv4.take().into_iter().chain([last]);
@@ -160,7 +160,7 @@ impl Spreading {
                             reporter.add(&Report::Vip(*vip, VipReport::Reached(is_reached)));
                         }
                     }
-                    self.step = Step::Send;
+                    self.step = CheckStep::Send;
                     LEASE_RENEWAL.saturating_sub(STEP * 2)
                 }
             },
