@@ -26,7 +26,8 @@ struct CandidateView<'a> {
     address: IpAddr,
     silent_for: Duration,
     advertised: VipAdvertisement,
-    /// This node has the other one's priorities and checks.
+    /// Whether this node's configuration has the candidate's priority and checks, so that the parts
+    /// of its priority can be shown.
     is_comparable: bool,
 }
 
@@ -40,7 +41,7 @@ impl CandidateView<'_> {
     }
 }
 
-/// What the explanations follow from.
+/// The data from which `chinthe explain` derives why each node holds a VIP or doesn't.
 pub(super) struct Explainer<'a> {
     pub(super) core: &'a Core,
     pub(super) config: &'a Config,
@@ -106,21 +107,13 @@ impl Explainer<'_> {
                 advertised: *member.advertised(vip.id)?,
                 // A witness doesn't have the priorities and checks of the others.
                 is_comparable: config::hex(&member.advertisement().config) == self.digest
-                    && !self.is_witness(&self.identity.name),
+                    && !self.config.cluster.is_witness(&self.identity.name),
             })
         });
         own.into_iter().chain(others).collect()
     }
 
-    pub(super) fn is_witness(&self, name: &str) -> bool {
-        self.config
-            .cluster
-            .witness
-            .iter()
-            .any(|witness| witness == name)
-    }
-
-    /// Whether a node needs a majority, and isn't among its own voters.
+    /// Whether the node `id` uses a majority quorum but is missing from its own list of voters.
     fn is_unlisted(&self, id: MemberId) -> bool {
         let voters = match self.core.members().get(id) {
             Some(member) => Some(member.voters()).filter(|voters| !voters.ids().is_empty()),
@@ -129,7 +122,7 @@ impl Explainer<'_> {
         voters.is_some_and(|voters| !voters.contains(id))
     }
 
-    /// The result of a tracked service or check on a node, if this node has one.
+    /// The result of a tracked service or check on the node `id`, as far as this node knows it.
     fn result(&self, tracked: Tracked, id: MemberId) -> Option<CheckResult> {
         let is_own = id == member_id(&self.identity.name);
         match tracked {
@@ -142,8 +135,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// Each tracked service and check with its result on a node and its contribution there. Empty
-    /// if that is unknown.
+    /// Each service and check that the VIP tracks, with its result on a candidate and its effect on
+    /// that candidate's priority. Empty for a witness, and for a node with another configuration.
     fn tracks<'a>(
         &self,
         vip: &'a config::Vip,
@@ -152,7 +145,7 @@ impl Explainer<'_> {
         let tracks = vip
             .track
             .iter()
-            .filter(|_| view.is_comparable && !self.is_witness(view.name));
+            .filter(|_| view.is_comparable && !self.config.cluster.is_witness(view.name));
         let evaluate = |track: &'a Track| {
             let result = self.result(track.what, view.id).unwrap_or_default();
             (
@@ -194,7 +187,7 @@ impl Explainer<'_> {
 
         let base_priority = if !view.is_comparable {
             view.priority()
-        } else if self.is_witness(view.name) {
+        } else if self.config.cluster.is_witness(view.name) {
             1
         } else {
             vip.priority.value_on(view.name)
@@ -238,7 +231,7 @@ impl Explainer<'_> {
             MemberState::Left => "it has left the cluster".to_owned(),
             MemberState::Dead => format!("it is dead since {last_seen:.0}"),
             MemberState::Suspect => format!("it is silent since {last_seen:.0}"),
-            MemberState::Alive if self.is_witness(view.name) => {
+            MemberState::Alive if self.config.cluster.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
             }
             MemberState::Alive if self.is_unlisted(view.id) => {
@@ -277,7 +270,8 @@ impl Explainer<'_> {
             }
             Cause::Shutdown => "it is stopping".to_owned(),
             Cause::Group => "it can't hold another VIP of the same `group`".to_owned(),
-            // No node advertises these: they are only causes of transitions.
+            // These causes only explain transitions. No node advertises one of them as the reason
+            // why it can't hold a VIP.
             Cause::Ready
             | Cause::NoMajority
             | Cause::Conflict
@@ -317,8 +311,8 @@ impl Explainer<'_> {
     }
 }
 
-/// `delay` is the rest of a delay of the failback. `best` is the eligible node with the highest
-/// priority.
+/// Puts the policy's `reason` for a candidate into words. `delay` is the remaining time of a
+/// failback delay. `best` is the name of the eligible node with the highest priority.
 fn reason_text(
     reason: Reason,
     delay: Duration,

@@ -15,12 +15,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use chinthe_config::{Config, Identity, Vip};
-use chinthe_core::VipId;
+use chinthe_core::{Core, VipId};
 
 /// This node and its running configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// On a witness without services and checks.
+    /// The running configuration. On a witness, the services and checks are removed from it.
     pub(crate) config: Arc<Config>,
     pub(crate) identity: Identity,
     /// The digest of the whole configuration in 16 hexadecimal digits, which nodes compare.
@@ -33,20 +33,11 @@ impl Node {
     }
 
     pub(crate) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
-        self.vip(id)
-            .into_iter()
-            .flat_map(|vip| &vip.addresses)
-            .map(|address| address.ip)
-            .collect()
+        self.vip(id).into_iter().flat_map(Vip::ips).collect()
     }
 }
 
-/// The addresses of all VIPs.
-pub(crate) fn vip_addresses(config: &Config) -> Vec<IpAddr> {
-    config
-        .vips
-        .iter()
-        .flat_map(|vip| &vip.addresses)
-        .map(|address| address.ip)
-        .collect()
+/// Whether this node holds a VIP and is not releasing it.
+pub(crate) fn is_held_here(core: &Core, vip: VipId) -> bool {
+    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
 }

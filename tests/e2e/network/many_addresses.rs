@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, PATIENCE, POST, Scene};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
@@ -53,7 +53,7 @@ fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
             "link add spare{number} type veth peer name other{number}"
         )?;
     }
-    let file = machine.run_folder().join("interfaces");
+    let file = machine.run_directory().join("interfaces");
     fs::write(&file, commands)?;
     machine.command("ip").arg("-batch").arg(&file).succeed()?;
     Ok(())
@@ -66,9 +66,9 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         "addresses = [\"192.168.56.69\"{}]",
         addresses.collect::<String>()
     );
-    let config = POST.replace("address = \"192.168.56.69\"", &addresses);
-    assert_ne!(config, POST);
-    let lab = scene::impatient(sandbox)
+    let config = DEFAULT_CONFIG.replace("address = \"192.168.56.69\"", &addresses);
+    assert_ne!(config, DEFAULT_CONFIG);
+    let lab = scene::with_short_hang_timeout(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
@@ -79,7 +79,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
     let scene = Scene::watch(lab)?;
     let ha1 = scene.node("ha1")?;
     let mut status = Value::Null;
-    scene.lab.wait_for("the fence", PATIENCE, || {
+    scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "on"
     })?;
@@ -93,7 +93,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
 fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sandbox) -> Outcome {
     const SERVICES: usize = 260;
     const IN_LAST: usize = 520;
-    let mut config = POST.to_owned();
+    let mut config = DEFAULT_CONFIG.to_owned();
     for number in 1..=SERVICES {
         let port = 2000 + number;
         write!(
@@ -107,11 +107,11 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
             )?;
         }
     }
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the views of ha2", PATIENCE, || {
+    lab.wait_for("the views of ha2", WAIT_TIMEOUT, || {
         let status = ha1.status().unwrap_or_default();
         let backends = status["services"][SERVICES]["backends"]
             .as_array()
@@ -127,7 +127,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
 }
 
 fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox) -> Outcome {
-    let mut config = POST.to_owned();
+    let mut config = DEFAULT_CONFIG.to_owned();
     for number in 0..MANY - 1 {
         let address = format!("10.1.{}.{}", number / 200, 1 + number % 200);
         write!(
@@ -136,7 +136,7 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
              priority = {{ ha1 = 101, ha2 = 100 }}\ntrack = [{{ service = \"myweb\", weight = 2 }}]\n"
         )?;
     }
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let held = |node: &str| {
         let output = scene
             .lab
@@ -153,17 +153,21 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
                 .count(),
         )
     };
-    scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || {
-        held("ha1") == Some(MANY)
-    })?;
+    scene
+        .lab
+        .wait_for("ha1 to hold all VIPs", WAIT_TIMEOUT, || {
+            held("ha1") == Some(MANY)
+        })?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || {
-        held("ha2") == Some(MANY)
-    })?;
+    scene
+        .lab
+        .wait_for("ha2 to hold all VIPs", WAIT_TIMEOUT, || {
+            held("ha2") == Some(MANY)
+        })?;
     assert_eq!(held("ha1"), Some(0));
     let before = scene.node("ha2")?.log_text().len();
     scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.lab.wait_for("the failback", PATIENCE, || {
+    scene.lab.wait_for("the failback", WAIT_TIMEOUT, || {
         held("ha1") == Some(MANY) && held("ha2") == Some(0)
     })?;
     let log = scene.node("ha2")?.log_text();
@@ -187,7 +191,7 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let machine = ha1.machine();
     machine.add_address([192, 168, 56, 31], 24)?;
-    let file = machine.run_folder().join("second.toml");
+    let file = machine.run_directory().join("second.toml");
     fs::write(&file, SECOND)?;
     let second = ha1
         .command()
@@ -206,7 +210,7 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
     };
     scene
         .lab
-        .wait_for("the fence of the second daemon", PATIENCE, || {
+        .wait_for("the fence of the second daemon", WAIT_TIMEOUT, || {
             fence().is_some_and(|on| on == "on")
         })?;
     stop(second)?;

@@ -10,7 +10,7 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
@@ -33,19 +33,20 @@ fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
 }
 
 fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
     let nodes = scene.lab.nodes();
     let ha1 = scene.node("ha1")?;
     let ha3 = scene.node("ha3")?;
-    scene.lab.wait_for("the views of ha3", PATIENCE, || {
+    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     let file = |weight: u16| {
-        POST.replace(
-            "name = \"web1\"",
-            &format!("name = \"web1\"\nweight = {weight}"),
-        )
-        .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
+        DEFAULT_CONFIG
+            .replace(
+                "name = \"web1\"",
+                &format!("name = \"web1\"\nweight = {weight}"),
+            )
+            .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
     };
     let write_all = |weight| {
         nodes
@@ -71,7 +72,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     drop(other_program);
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
     assert_refused("unknown key `mistake`")?;
-    fs::write(ha3.config(), POST)?;
+    fs::write(ha3.config(), DEFAULT_CONFIG)?;
     assert_refused("ssh ha3 sudo tee /etc/chinthe/chinthe.toml <")?;
     fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
     assert_refused("its configuration file differs")?;
@@ -131,24 +132,24 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     ha1.start()?;
-    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    lab.wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let errors = reload(ha1).exit_with(&[1])?;
     assert!(errors.starts_with("error: node `ha2`: "), "{errors}");
     ha2.start()?;
-    lab.wait_for("ha2 to be ready", PATIENCE, || is_ready(ha2))?;
+    lab.wait_for("ha2 to be ready", WAIT_TIMEOUT, || is_ready(ha2))?;
     ha2.terminate()?;
-    ha2.wait_exit(PATIENCE)?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
     ha1.command().arg("upgrade").succeed()?;
     reload(ha1).succeed()?;
     Ok(())
 }
 
 fn with_ha3(address: &str) -> String {
-    POST.replace(
+    DEFAULT_CONFIG.replace(
         "[cluster.nodes]\n",
         &format!("[cluster.nodes]\nha3 = '{address}'\n"),
     )
@@ -166,9 +167,9 @@ fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {
 /// Three nodes. ha3 dies, and the others reload to `text`.
 fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn Error>> {
     let file = ConfigSource::Text(with_ha3("192.168.56.23"));
-    let scene = Scene::of(scene::post(sandbox).nodes(3).config(file))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3).config(file))?;
     let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("the views of ha3", PATIENCE, || {
+    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     scene.node("ha3")?.power_off()?;
@@ -181,11 +182,11 @@ fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn
 }
 
 fn a_dead_node_does_not_prevent_its_removal(sandbox: Sandbox) -> Outcome {
-    let scene = reload_beside_dead_ha3(sandbox, POST)?;
+    let scene = reload_beside_dead_ha3(sandbox, DEFAULT_CONFIG)?;
     let ha1 = scene.node("ha1")?;
     // Now neither the running nor the new file has ha3, but it is still a member.
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
-    Ok(scene.lab.wait_for("a healthy status", PATIENCE, || {
+    Ok(scene.lab.wait_for("a healthy status", WAIT_TIMEOUT, || {
         ha1.command().arg("status").succeed().is_ok()
     })?)
 }

@@ -17,7 +17,9 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term, with};
-use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{
+    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, backend,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -96,7 +98,7 @@ fn start(
 ) -> Result<(Scene, Instant, u64), Box<dyn Error>> {
     install(CHINTHE)?;
     let scene = Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
             .config(config),
@@ -128,7 +130,7 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
     let open = || scene::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
     scene
         .lab
-        .wait_for("the old connections to be counted", PATIENCE, || {
+        .wait_for("the old connections to be counted", WAIT_TIMEOUT, || {
             open() >= 5.0 * sessions.len() as f64
         })?;
     assert_untouched(&scene, began, term)?;
@@ -137,12 +139,14 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
             scope.spawn(|| assert_all_survive(sessions));
         }
     });
-    scene.lab.wait_for("the old daemons to end", PATIENCE, || {
-        old.iter().copied().all(has_ended)
-    })?;
     scene
         .lab
-        .wait_for("a status without problems", PATIENCE, || {
+        .wait_for("the old daemons to end", WAIT_TIMEOUT, || {
+            old.iter().copied().all(has_ended)
+        })?;
+    scene
+        .lab
+        .wait_for("a status without problems", WAIT_TIMEOUT, || {
             run(ha1, &["status"]).is_ok()
         })?;
     scene.moves_to("ha2", |_| ha1.kill9_daemon())?;
@@ -150,7 +154,7 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
 }
 
 fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     change(
         ha1,
@@ -170,7 +174,7 @@ fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outco
 fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
     let config = with(
-        POST,
+        DEFAULT_CONFIG,
         "[cluster.nodes]\n",
         "quorum = 'majority'\n[cluster.nodes]\nha3 = '192.168.56.23'\n",
     );
@@ -206,7 +210,7 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
 
 fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: Sandbox) -> Outcome {
     let config = with(
-        POST,
+        DEFAULT_CONFIG,
         "interval = \"2s\", fall = 3",
         "interval = \"2s\", fall = 100",
     );
@@ -258,7 +262,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     );
     scene
         .lab
-        .wait_for("the old admin address to close", PATIENCE, || {
+        .wait_for("the old admin address to close", WAIT_TIMEOUT, || {
             !reaches_admin()
         })?;
     assert!(
@@ -270,7 +274,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
         .machine()
         .namespace()
         .within(|| UdpSocket::bind("127.0.0.1:5353"))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.send_to(b"query", "127.0.0.1:53")?;
     assert_eq!(socket.recv(&mut [0; 16])?, 5);
     assert_untouched(&scene, began, term)?;
@@ -308,7 +312,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));
     scene
         .lab
-        .wait_for("only the old daemon to be left", PATIENCE, || {
+        .wait_for("only the old daemon to be left", WAIT_TIMEOUT, || {
             ha1.daemon().ok() == Some(daemon)
         })?;
 
@@ -324,7 +328,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     };
     scene
         .lab
-        .wait_for("all processes to be the new program", PATIENCE, || {
+        .wait_for("all processes to be the new program", WAIT_TIMEOUT, || {
             are_new() && has_ended(daemon)
         })?;
     assert_untouched(&scene, began, term)?;
@@ -337,7 +341,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     scene.await_home()?;
     upgrade(ha1)?;
     ha1.terminate()?;
-    assert!(ha1.wait_exit(PATIENCE)?.success());
+    assert!(ha1.wait_exit(WAIT_TIMEOUT)?.success());
     Ok(())
 }
 
@@ -362,7 +366,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
     let old = upgrade(ha2)?;
     scene
         .lab
-        .wait_for("the old daemon to end", PATIENCE, || has_ended(old))?;
+        .wait_for("the old daemon to end", WAIT_TIMEOUT, || has_ended(old))?;
     assert_all_survive(lasting);
     assert!(expiring.finish().survived < 10);
     scene.assert_one_answerer();
@@ -370,7 +374,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
 }
 
 fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let before = digest(ha1)?;
@@ -392,7 +396,7 @@ fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outco
 }
 
 fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandbox) -> Outcome {
-    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(POST.into()))?;
+    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     // The launcher has to keep the files of a reload, also when it becomes another program.
     let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
@@ -409,7 +413,7 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
         ha1.crash()?;
         scene
             .lab
-            .wait_for("another daemon to report the file", PATIENCE, || {
+            .wait_for("another daemon to report the file", WAIT_TIMEOUT, || {
                 ha1.daemon().is_ok_and(|other| other != daemon)
                     && run(ha1, &["status"])
                         .is_err_and(|text| text.contains("has refused") && text.contains(reason))
@@ -493,7 +497,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
         return Ok(());
     };
     install(&previous)?;
-    let scene = Scene::of(scene::post(sandbox).program(INSTALLED))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).program(INSTALLED))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     install(CHINTHE)?;
@@ -502,7 +506,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
     scene.await_home()?;
     // Each version hands over because of an override from the other one.
     run(ha2, &["drain", "--node", "ha1"])?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     run(ha1, &["ready", "--node", "ha1"])?;
     run(ha1, &["move", "vi_1", "ha1"])?;
     scene.await_home()?;
@@ -517,7 +521,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
 }
 
 fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).start()?;
+    let lab = scene::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     let events = run(ha1, &["events"])?;
@@ -526,7 +530,7 @@ fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
         upgrade(ha1)?;
     }
     let mut later = String::new();
-    lab.wait_for("the events of both upgrades", PATIENCE, || {
+    lab.wait_for("the events of both upgrades", WAIT_TIMEOUT, || {
         later = run(ha1, &["events"]).unwrap_or_default();
         later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
     })?;

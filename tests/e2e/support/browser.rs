@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::holds_within;
 use serde_json::{Value, json};
 
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The port of chromedriver on the loopback interface of the lab's hub.
 const PORT: u16 = 9515;
@@ -29,13 +29,13 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts chromedriver and Chromium in the lab's hub. All their files are in `folder`.
-    pub(crate) fn start(folder: &Path) -> Result<Self, Box<dyn Error>> {
-        fs::create_dir(folder)?;
-        let log = File::create(folder.join("log"))?;
+    /// Starts chromedriver and Chromium in the lab's hub. All their files are in `directory`.
+    pub(crate) fn start(directory: &Path) -> Result<Self, Box<dyn Error>> {
+        fs::create_dir(directory)?;
+        let log = File::create(directory.join("log"))?;
         let driver = Command::new("chromedriver")
             .arg(format!("--port={PORT}"))
-            .env("HOME", folder)
+            .env("HOME", directory)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -48,7 +48,7 @@ impl Browser {
             return Err("chromedriver does not answer".into());
         }
         // Chromium cancels its requests when the host gets a new address.
-        if !holds_within(PATIENCE, addresses_are_ready) {
+        if !holds_within(WAIT_TIMEOUT, addresses_are_ready) {
             return Err("an IPv6 address is still tentative".into());
         }
         let options = json!({
@@ -57,7 +57,7 @@ impl Browser {
                 "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-quic",
                 "--no-first-run", "--disable-background-networking", "--disable-component-update",
                 "--disable-sync", "--window-size=1280,900",
-                format!("--user-data-dir={}", folder.join("profile").display()),
+                format!("--user-data-dir={}", directory.join("profile").display()),
             ],
             "perfLoggingPrefs": { "enableNetwork": true },
         });
@@ -91,7 +91,7 @@ impl Browser {
     /// Waits until a JavaScript expression is true in the page.
     pub(crate) fn wait_for(&self, what: &str, expression: &str) -> Result<(), Box<dyn Error>> {
         let mut last = Value::Null;
-        let is_true = holds_within(PATIENCE, || {
+        let is_true = holds_within(WAIT_TIMEOUT, || {
             last = self
                 .run(&format!("return {expression}"))
                 .unwrap_or_else(|e| e.to_string().into());
@@ -177,7 +177,8 @@ impl Browser {
         let until = Instant::now() + duration;
         while Instant::now() < until {
             self.run("return true")?;
-            thread::park_timeout(Duration::from_millis(100));
+            #[expect(clippy::disallowed_methods, reason = "the page runs for a fixed time")]
+            thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }

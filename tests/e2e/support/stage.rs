@@ -13,7 +13,7 @@ use socket2::SockRef;
 
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE, VIP, holder};
+use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder};
 
 /// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a
 /// replica.
@@ -142,9 +142,10 @@ impl Stage {
         let is_healthy = |node: &Node| {
             holder(node).as_deref() == Some("ha1") && node.command().arg("status").succeed().is_ok()
         };
-        self.lab.wait_for("a healthy cluster", 2 * PATIENCE, || {
-            self.lab.nodes().iter().all(is_healthy)
-        })
+        self.lab
+            .wait_for("a healthy cluster", 2 * WAIT_TIMEOUT, || {
+                self.lab.nodes().iter().all(is_healthy)
+            })
     }
 
     pub(crate) fn set_app2(&self, behaviour: Behaviour) {
@@ -171,7 +172,7 @@ impl Stage {
         let has_value = || ha2.metric(series).is_ok_and(|value| value == Some(wanted));
         Ok(self
             .lab
-            .wait_for(&format!("{series} to be {wanted}"), PATIENCE, has_value)?)
+            .wait_for(&format!("{series} to be {wanted}"), WAIT_TIMEOUT, has_value)?)
     }
 }
 
@@ -194,7 +195,8 @@ fn serve(mut stream: TcpStream, behaviour: Behaviour) -> io::Result<()> {
     match behaviour {
         Behaviour::Unavailable => return stream.write_all(b"HTTP/1.0 503 Unavailable\r\n\r\n"),
         Behaviour::Hangs if !is_check => return io::copy(&mut stream, &mut io::sink()).map(drop),
-        Behaviour::Slow if !is_check => thread::park_timeout(Duration::from_millis(300)),
+        #[expect(clippy::disallowed_methods, reason = "the server is slow on purpose")]
+        Behaviour::Slow if !is_check => thread::sleep(Duration::from_millis(300)),
         Behaviour::ResetsAfterReply => SockRef::from(&stream).set_linger(Some(Duration::ZERO))?,
         _ => {}
     }
