@@ -23,7 +23,7 @@ use crate::paths;
 )]
 #[allow(clippy::large_enum_variant, reason = "most inputs are advertisements")]
 pub enum Input {
-    /// An authenticated message from another member. `age`: how long it has waited in the socket.
+    /// An authenticated message from another member. `age` is how long it has waited in the socket.
     Received {
         from: MemberId,
         address: IpAddr,
@@ -52,7 +52,8 @@ pub enum Input {
         /// `None` if the check has succeeded.
         failure: Option<CheckFailure>,
     },
-    /// The same result as several times before. It is not urgent, so it can have waited since `at`.
+    /// A health check has had the same result as several times before. Such a result doesn't wake
+    /// the control loop, so `at` tells when the check ended.
     HealthRepeated {
         backend: BackendId,
         address: Option<SocketAddr>,
@@ -65,7 +66,7 @@ pub enum Input {
         check: CheckId,
         failure: Option<CommandFailure>,
     },
-    /// The number in the file of a `[[check]]`. The check succeeds with 0.
+    /// The number that a `[[check]]` has read from its file. The check succeeds with 0.
     FileChecked { check: CheckId, number: i16 },
     /// Another member's verdicts on a service's backends.
     HealthViews {
@@ -79,10 +80,10 @@ pub enum Input {
         target: OverrideTarget,
         entry: Override,
     },
-    /// This node has the state that its peers had before it started.
+    /// This starting node has received its peers' gossip state, such as operator overrides.
     Synced,
-    /// The transfers of forwarded connections have changed. `None` without a service that the
-    /// kernel forwards.
+    /// The bulk syncs of kernel-forwarded connections have changed their state. `None` without a
+    /// service that the kernel forwards.
     Transfers(Option<Transfers>),
     /// A client's connection to a backend failed, or takes much longer than usual.
     ConnectFailed {
@@ -101,12 +102,12 @@ pub enum Input {
     Listening { service: ServiceId, listening: bool },
     /// The result of [`Output::CountConnections`].
     ConnectionsCounted { vip: VipId, connections: u64 },
-    /// The kernel does not allow a VIP to drain. Its open connections have ended.
+    /// The kernel refuses what a VIP needs to drain, so its open connections have ended.
     NotDraining { vip: VipId },
     /// Whether the kernel refuses the rules that pass packets to other nodes.
     RingRefused(bool),
-    /// Whether the packets that [`Shares::peer`](crate::guard::Shares::peer) passes on arrive on
-    /// this node.
+    /// Whether the test packets of [`Shares::peer`](crate::guard::Shares::peer), the node that
+    /// passes this one packets of a VIP, arrive here.
     Reached { vip: VipId, is_reached: bool },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },
@@ -117,10 +118,10 @@ pub enum Input {
     /// The guard has read all replies and sent one more ARP or ND probe.
     AddressProbed {
         vip: VipId,
-        /// Repeats the time in the order.
+        /// Repeats the time in the probe's order, so that the core can match the two.
         requested_at: Time,
-        /// The machines that have just sent such a probe for the VIP themselves: they are about to
-        /// use the address.
+        /// The other machines that have just probed the VIP themselves: they are about to use the
+        /// address.
         competitors: Vec<Mac>,
     },
     /// Another machine answered an ARP or ND probe for a VIP, or claimed the address.
@@ -146,33 +147,36 @@ pub enum Input {
     },
     /// Whether a gateway on a VIP's interface answers. `None` if it has none.
     Gateway { vip: VipId, answers: Option<bool> },
-    /// The new result of the check with this number in [`Output::CheckPaths`].
+    /// A new result of the path check that has this number in [`Output::CheckPaths`].
     PathChecked {
         number: u64,
         outcome: paths::Outcome,
     },
-    /// This machine's routes and its conntrack table, about once a second.
+    /// The state of this machine's routes and of its conntrack table. It arrives about once a
+    /// second.
     Host(paths::Host),
-    /// The proxy's clients: about once a second, and in each round while a path check fails.
+    /// The proxy's report about its clients. It arrives about once a second, and in each round
+    /// while a path check fails.
     Clients(paths::Clients),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
     /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
     /// The guard's report about the addresses that a reload has added to a VIP.
     Addition { vip: VipId, report: VipReport },
-    /// While a VIP is offered, this node releases it when another machine announces the address,
+    /// An operator offers a VIP to a machine outside the cluster, such as keepalived, or withdraws
+    /// the offer. Meanwhile this node releases the VIP when another machine announces the address,
     /// instead of defending it.
     Offer { vip: VipId, is_offered: bool },
-    /// This node has another address of its own.
+    /// This node's own IP address has changed.
     OwnAddress(IpAddr),
     /// The incarnation of the guard that may resign on this node's behalf from now on.
     GuardIncarnation(Incarnation),
     /// Whether a guard has started and takes orders.
     GuardRuns(bool),
-    /// The guard has installed the fence, which is open only until the holds end. A beacon has to
-    /// follow before.
+    /// The guard has installed the fence, which stays open only until the present holds end. The
+    /// core has to send a beacon before then.
     FenceInstalled,
-    /// The process has paused for about this time.
+    /// The daemon's process has not run for about this time.
     Paused(Duration),
     /// The node is stopping: hand over every VIP and acquire none. A second request ends the
     /// draining.
@@ -180,8 +184,8 @@ pub enum Input {
 }
 
 impl Input {
-    /// False for the frequent inputs. The code that records one of them wakes the VIPs that it
-    /// concerns.
+    /// Whether every VIP has to be decided again after this input. That is false for the frequent
+    /// inputs: the code that records one of them wakes only the VIPs that it concerns.
     pub(crate) fn always_concerns_all_vips(&self) -> bool {
         !matches!(
             self,
@@ -204,15 +208,16 @@ impl Input {
     }
 }
 
-/// The state of the transfers of connections between this node and the others, by their addresses.
+/// The state of the bulk syncs in which nodes send each other their kernel-forwarded connections.
+/// Nodes are given by their addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfers {
-    /// The nodes whose connections have arrived.
+    /// The nodes whose connections have all arrived on this node.
     pub received: BTreeSet<IpAddr>,
-    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set
-    /// again.
+    /// The nodes that have acknowledged all of this node's connections. A node that falls behind
+    /// leaves this set again.
     pub confirmed: BTreeSet<IpAddr>,
-    /// Increases while a transfer makes progress.
+    /// A counter that increases while a bulk sync makes progress.
     pub progress: u64,
 }
 
@@ -232,15 +237,17 @@ pub enum Output {
     Order(VipId, VipOrder),
     /// The guard needs the new [`shares`](crate::VipInstance::shares) of a VIP.
     SharesChanged { vip: VipId },
-    /// Count the open connections to the addresses of a VIP, and then reset some.
-    /// [`Input::ConnectionsCounted`] has the number.
+    /// Count the open connections to the addresses of a VIP, and then reset those that `reset`
+    /// selects. [`Input::ConnectionsCounted`] returns the number.
     CountConnections { vip: VipId, reset: Reset },
-    /// Cut the connections of a service, or of all, to the addresses of a draining VIP.
+    /// Close the connections to the addresses of a draining VIP: those of one service, or with
+    /// `None` those of all services.
     CutConnections {
         vip: VipId,
         service: Option<ServiceId>,
     },
-    /// Run these path checks from now on. One whose number is known continues.
+    /// Run exactly these path checks from now on. A running check whose number is in the map
+    /// continues undisturbed.
     CheckPaths(BTreeMap<u64, paths::Check>),
     /// The guard should try to reach this machine on a VIP's network, because another node reaches
     /// it.
@@ -275,7 +282,8 @@ pub enum Claimant {
     Member(MemberId),
 }
 
-/// What the parts of the core have produced, and the core or the driver still has to act on.
+/// The side effects that the parts of the core collect during a round: outputs for the driver, and
+/// requests to the core itself.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Effects {
     pub(crate) outputs: VecDeque<Output>,
@@ -283,7 +291,7 @@ pub(crate) struct Effects {
     pub(crate) revision: u64,
     /// An advertisement is due at once.
     pub(crate) advertise_now: bool,
-    /// Something has changed that all VIPs share.
+    /// Something has changed that all VIPs depend on, so each has to be decided again.
     pub(crate) wakes_all_vips: bool,
 }
 
@@ -292,13 +300,15 @@ impl Effects {
         self.outputs.push_back(output);
     }
 
-    /// Lets the status and the other nodes have a change at once.
+    /// Marks a change that the status has to show, and that is advertised to the other nodes at
+    /// once.
     pub(crate) fn publish_change(&mut self) {
         self.revision += 1;
         self.advertise_now = true;
     }
 
-    /// The same for a change that concerns all VIPs.
+    /// Marks a change as [`publish_change`](Self::publish_change) does, and lets all VIPs be
+    /// decided again.
     pub(crate) fn publish_node_change(&mut self) {
         self.publish_change();
         self.wakes_all_vips = true;

@@ -17,16 +17,16 @@ use crate::model::{Advertisement, Incarnation, Time, VipState};
 use crate::node::NodeState;
 use crate::vip::VipInstance;
 
-/// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
-/// interval.
+/// A backup sends its advertisement right after the holder's. This is how much longer than an
+/// interval it waits for that one, in tenths of an interval.
 const WAIT_FOR_HOLDER: u32 = 1;
 /// How much earlier than after an interval a backup may advertise together with the holder, in
 /// tenths of an interval. The value is low because there may be several holders.
 const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
-/// The guard opens the fence only if that gains more than this time. Usually the next grants allow
-/// a beacon within a millisecond.
+/// While missing grants prevent beacons, the guard is ordered to extend the fence itself, but only
+/// if that gains more than this time. Usually the next grants allow a beacon within a millisecond.
 const FENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The schedule of this node's advertisements, and of the renewals of its holds.
@@ -41,10 +41,11 @@ pub(super) struct Advertiser {
     pub(super) broadcast_sequence: u64,
     /// When the next regular advertisement is due.
     pub(super) advertise_at: Time,
-    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular
-    /// one would be too late.
+    /// A beacon, which keeps the fence open, has to be sent as soon as one is allowed. With a long
+    /// interval the next regular one would be too late.
     pub(super) is_beacon_due: bool,
-    /// When the fence closes without the beacon that is not sent yet.
+    /// Set while a beacon is planned but not sent: when the fence closes if it isn't sent after
+    /// all.
     fence_without_beacon: Option<Time>,
     /// When another node last advertised that it holds a VIP.
     holder_seen_at: Option<Time>,
@@ -52,8 +53,8 @@ pub(super) struct Advertiser {
     renew_holds_at: Time,
 }
 
-/// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a
-/// beacon keeps the fence open.
+/// Whether this node may send a beacon, the multicast advertisement that keeps its fence open. It
+/// may if it holds a VIP, and its grants outlast the time for which the beacon opens the fence.
 pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
     let fence_closes_at = now + node.timing.fence();
@@ -90,8 +91,8 @@ impl Advertiser {
         }
     }
 
-    /// Whether this node advertises together with a holder. In a large cluster too many nodes would
-    /// send at once.
+    /// Whether this backup sends its advertisements right after the holder's. It doesn't in a large
+    /// cluster, where too many nodes would send at once.
     fn joins_holder(&self, node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
         self.holder_seen_at
             .is_some_and(|at| now.since(at) < node.timing.interval * 3 / 2)
@@ -110,8 +111,8 @@ impl Advertiser {
         let is_due = std::mem::take(&mut effects.advertise_now)
             || now >= self.advertise_at
             || (self.is_beacon_due && may_beacon(node, vips, now));
-        // Holds are also renewed with every beacon, because a hold has to end before the fence that
-        // the beacon opens.
+        // Holds are also renewed with every advertisement. Its beacon opens the fence, and a hold
+        // should end just before that fence closes.
         if is_due || now >= self.renew_holds_at {
             self.renew_holds_at = now + HOLD_RENEWAL;
             renew_holds(node, vips, now, effects);
@@ -130,8 +131,9 @@ impl Advertiser {
         self.schedule_next(node, vips, now);
     }
 
-    /// Whether a beacon goes with the advertisement that leaves now. After a pause, the grants can
-    /// be too short for a planned one, or the fence can have closed.
+    /// Whether the planned beacon may still go with the advertisement that leaves now. If the
+    /// process has paused since the decision, the grants can be too short by now, or the fence can
+    /// have closed.
     pub(super) fn take_beacon(
         &mut self,
         node: &mut NodeState,
@@ -147,8 +149,8 @@ impl Advertiser {
         is_allowed
     }
 
-    /// Keeps the regular schedule, also after an extra advertisement. Missed advertisements are not
-    /// sent later.
+    /// Sets the time of the next regular advertisement. An extra advertisement doesn't shift the
+    /// schedule, and missed ones are not sent later.
     fn schedule_next(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         let mut interval = self.interval;
         if self.joins_holder(node, vips, now) {
@@ -157,7 +159,7 @@ impl Advertiser {
         while self.advertise_at <= now {
             self.advertise_at = (self.advertise_at + interval).max(now + interval / 2);
         }
-        // The interval may have become shorter.
+        // Don't wait for longer than one interval, which may have just become shorter.
         self.advertise_at = self.advertise_at.min(now + interval);
     }
 
@@ -210,8 +212,8 @@ impl Advertiser {
     }
 }
 
-/// Orders the guard to continue the holds. While late voters prevent beacons, it also keeps the
-/// fence open for as long as the grants last.
+/// Orders the guard to renew the holds. While late grants prevent beacons, it also orders the guard
+/// to keep the fence open for as long as the present grants last.
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
     let held = vips.iter().filter(|vip| vip.is_holding());
     let holds: Vec<_> = held
@@ -268,7 +270,7 @@ mod tests {
     const VIP: VipId = VipId(1);
     const INTERVAL: Duration = Duration::from_millis(100);
     const ME: u64 = 999;
-    /// The first holder. It has the highest address.
+    /// The id of the first holder. It has the highest address.
     const HOLDER: u64 = 1000;
 
     fn address(host: u64) -> IpAddr {

@@ -17,8 +17,8 @@ use std::time::Duration;
 use crate::model::Time;
 use crate::model::timing::LONGEST_SLEEP;
 
-/// After a change, each round decides the VIP for this time. One decision can lead to the next, for
-/// example in a group.
+/// After a change, a VIP is decided in every round for this long, because one decision can lead to
+/// the next, for example in a group.
 const SETTLING_TIME: Duration = LONGEST_SLEEP;
 
 /// When each VIP needs a decision. VIPs are given by their position in the configuration.
@@ -27,7 +27,8 @@ pub(super) struct Agenda {
     entries: Vec<Entry>,
     /// When all VIPs were last woken.
     woken_at: Time,
-    /// The earliest times of all entries. With them, a round without a due VIP reads no entry.
+    /// The earliest `rests_until` and `deadline` of all entries. With them, a round in which no VIP
+    /// is due reads no entry.
     rests_until: Time,
     deadline: Option<Time>,
     /// The number of decisions about VIPs so far.
@@ -37,14 +38,14 @@ pub(super) struct Agenda {
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     woken_at: Time,
-    /// From then on each round decides the VIP.
+    /// Rounds skip the VIP until this time.
     rests_until: Time,
-    /// The VIP needs a round at this time.
+    /// The control loop has to wake for this VIP at this time.
     deadline: Option<Time>,
 }
 
 impl Agenda {
-    /// Continues with this many VIPs, all of them awake.
+    /// Starts anew with this many VIPs, all of which are due for a decision.
     pub(super) fn reset(&mut self, vips: usize, now: Time) {
         self.entries = vec![Entry::default(); vips];
         self.deadline = None;
@@ -78,8 +79,8 @@ impl Agenda {
             .collect()
     }
 
-    /// Records the results of a round: for each decided VIP, until when it can rest, and its
-    /// deadline.
+    /// Records the results of a round: for each VIP that was decided, its position, until when
+    /// rounds may skip it, and its deadline.
     pub(super) fn record(
         &mut self,
         decided: impl Iterator<Item = (usize, Time, Option<Time>)>,
@@ -91,8 +92,8 @@ impl Agenda {
                 entry.woken_at = now;
             }
             let has_settled = now >= entry.woken_at.max(self.woken_at) + SETTLING_TIME;
-            // A regular round comes before the deadline, which has usually moved by then. That
-            // saves a wake-up.
+            // End the rest a little before the deadline. A regular round then decides the VIP, and
+            // usually finds that the deadline has moved. That saves a wake-up of the loop.
             let before_deadline =
                 deadline.map_or(rests_until, |at| rests_until.min(at - LONGEST_SLEEP));
             entry.rests_until = if has_settled {

@@ -39,11 +39,12 @@ use crate::policy::{self, Contribution, group, placement};
 use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
-/// The state of one node.
+/// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
+/// and carries out the outputs.
 #[derive(Debug, Clone)]
 pub struct Core {
     node: NodeState,
-    /// In the configuration's order.
+    /// The VIPs, in the configuration's order.
     pub(crate) vips: Vec<VipInstance>,
     vip_positions: BTreeMap<VipId, usize>,
     /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
@@ -53,11 +54,12 @@ pub struct Core {
     apply_overrides_at: Option<Time>,
     advertiser: Advertiser,
     outbox: Outbox,
-    /// The members that get an advertisement of their own after the next decision.
+    /// The members that get a unicast advertisement after the next decision, for example as the
+    /// reply to a query.
     awaiting_reply: BTreeSet<MemberId>,
     /// Something was recorded since the last decision.
     has_news: bool,
-    /// The addresses of a VIP have changed since the supervisor last looked.
+    /// A VIP was removed or its addresses have changed, so the supervisor has to start a new guard.
     needs_new_guard: bool,
     decided_at: Time,
     agenda: Agenda,
@@ -92,8 +94,8 @@ impl Core {
         }
     }
 
-    /// Applies new settings. The node and its kind of quorum have to be the same, and other voters
-    /// have to pass [`check_change`](crate::KnownLists::check_change).
+    /// Applies new settings. The node's identity and `cluster.quorum` have to be the same, and a
+    /// changed list of voters has to pass [`check_change`](crate::KnownLists::check_change).
     ///
     /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
     /// gone. Services, backends and checks keep their state by id. New priorities, weights and
@@ -118,7 +120,7 @@ impl Core {
             self.needs_new_guard = true;
         }
         self.retire_votes();
-        // There may be overrides for names that are new in this configuration.
+        // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
         self.effects.publish_change();
@@ -138,7 +140,8 @@ impl Core {
         }
     }
 
-    /// Records an input, and decides. For a caller that has nothing else to read.
+    /// Records one input and decides at once. This is for callers that have no other input waiting,
+    /// such as tests.
     pub fn handle(&mut self, input: Input, now: Time) {
         self.record(input, now);
         self.decide(now);
@@ -250,6 +253,7 @@ impl Core {
                 node.guard_runs = runs;
                 effects.advertise_now = true;
                 // A new guard has to renew the address lifetimes of the draining VIPs at once.
+                // Repeating the order to drain makes it do so.
                 for vip in self.vips.iter().filter(|vip| runs && vip.is_draining()) {
                     effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                 }
@@ -336,7 +340,8 @@ impl Core {
             Input::Synced => node.readiness.set_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);
-                // A witness or a drained node has no transition that would announce its leaving.
+                // Advertise at once that this node is leaving. A witness or a drained node has no
+                // transition that would cause that advertisement.
                 effects.advertise_now = true;
             }
         }
@@ -346,7 +351,8 @@ impl Core {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
-        // A renewal only moves a deadline into the future, so the VIP continues to rest.
+        // The confirmation of a renewal only moves a deadline into the future, so it doesn't wake
+        // the VIP for a decision.
         if !self.vips[index].election.extend_hold(until) {
             self.in_election(vip, now, |election, situation| {
                 election.hold_confirmed(until, situation);
@@ -370,16 +376,18 @@ impl Core {
         }
         let services = &mut self.node.services;
         if had_link && any_link(&self.vips) {
-            // During a round the node isn't ready anyway: it has just started, or all its links
-            // have returned together.
+            // This link has just returned, and the node may not reach its backends yet. That needs
+            // no note during a round of health checks, because the node isn't ready then anyway: it
+            // has just started, or all its links have returned together.
             if before.obstacle().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.reach.suspect_loss(now);
             }
-            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon
-            // known.
+            // The node stays ready, so that the VIPs on other interfaces don't move. Check the
+            // backends at once, to find those that it no longer reaches.
             services.request_checks();
         } else {
-            // The earlier results say nothing about the backends that this node reaches now.
+            // All links are down, or the first one has returned. The earlier health checks say
+            // nothing about now, so the node isn't ready until all backends are checked again.
             services.start_round(&mut self.effects);
         }
     }
@@ -441,8 +449,8 @@ impl Core {
         self.send_replies(now);
     }
 
-    /// Decides the VIPs at these positions, and those that depend on them: the rest of their
-    /// groups, and a spread VIP that has to move.
+    /// Decides the VIPs at the positions `due`, and those that depend on them: the rest of their
+    /// groups, and a VIP with `placement = "spread"` that has to move.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
         let leaders: BTreeSet<VipId> = due
@@ -587,7 +595,8 @@ impl Core {
         }
         let new_hold_end = vip.hold_until().filter(|_| !was_holding);
         for output in vip.outputs.drain(..) {
-            // One reply has the state of all VIPs.
+            // Send a member only one query, even if several VIPs ask for it: one reply has the
+            // state of all VIPs.
             let is_query = matches!(
                 output,
                 Output::Send {
@@ -604,8 +613,9 @@ impl Core {
             self.outbox.broadcast(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
-            // The guard has opened the fence of this VIP for the length of its hold. One that has
-            // already ended affects no other VIP.
+            // A hold has begun, and the guard has opened its fence until `end`. Track the earliest
+            // time at which the fence of any held VIP closes. A hold that has already expired is
+            // left out, so that it doesn't end the other VIPs' holds.
             let holds_others = self
                 .vips
                 .iter()
@@ -659,7 +669,8 @@ impl Core {
         self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
-    /// Whether the driver sends a beacon with the advertisement that it sends now.
+    /// Whether the driver also sends the current advertisement as a beacon, by multicast, which
+    /// keeps the fence open. Call this right before sending.
     pub fn take_beacon(&mut self, now: Time) -> bool {
         self.advertiser.take_beacon(&mut self.node, &self.vips, now)
     }
@@ -674,7 +685,7 @@ impl Core {
         self.vip(vip)?.candidate.obstacle
     }
 
-    /// Whether this node can have only some of a VIP's addresses.
+    /// Whether this node's interface can have only the IPv4 or only the IPv6 addresses of a VIP.
     pub fn is_partial(&self, vip: VipId) -> bool {
         self.vip(vip)
             .is_some_and(|vip| vip.link() == LinkState::Partial)
@@ -702,9 +713,9 @@ impl Core {
         &self.node.paths
     }
 
-    /// Why a node holds a VIP or doesn't, if it is eligible. With the rest of a delay of the
-    /// failback, or zero. `None` if the node doesn't advertise the VIP. For a group, its leader
-    /// counts.
+    /// Why an eligible node holds a VIP or doesn't, with the remaining time of a delayed failback,
+    /// or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the
+    /// reason for the group's leader.
     pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
         let vip = self.vip(vip)?.settings().leader.unwrap_or(vip);
         let advertised = |id| match self.members().advertised(id, vip) {
@@ -764,8 +775,8 @@ impl Core {
         &self.node.members
     }
 
-    /// The addresses of the nodes with which this one exchanges connections. A node that leaves
-    /// still sends its last ones.
+    /// The addresses of the nodes with which this one exchanges replicas of forwarded connections.
+    /// A node that has just left is included, because it still sends its last ones.
     pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
         let is_running = |member: &&Member| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => true,
@@ -780,7 +791,7 @@ impl Core {
             .collect()
     }
 
-    /// The votes, if a majority has to agree.
+    /// The state of the majority vote; `None` with `quorum = "none"`.
     pub fn quorum(&self) -> Option<&Quorum> {
         self.node.quorum.as_ref()
     }
@@ -790,8 +801,8 @@ impl Core {
         &self.vips
     }
 
-    /// The VIPs for a new guard. The addresses that a reload has added to a configured VIP become
-    /// a VIP of their own, at the end of the list.
+    /// Adapts the configured VIPs for a new guard. Addresses that a reload has added to a VIP, and
+    /// that are still acquired separately, become a VIP of their own at the end of the list.
     pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
         let mut additions = Vec::new();
         for vip in &mut vips {
@@ -817,12 +828,12 @@ impl Core {
         vips
     }
 
-    /// A VIP.
+    /// The VIP with this id.
     pub fn vip(&self, id: VipId) -> Option<&VipInstance> {
         self.vips.get(self.vip_index(id)?)
     }
 
-    /// The checks.
+    /// The state of each `[[check]]` on this node.
     pub fn checks(&self) -> &BTreeMap<CheckId, Health> {
         &self.node.services.checks
     }
@@ -852,7 +863,7 @@ impl Core {
         Some(service.pool(settings))
     }
 
-    /// A service.
+    /// The service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
         self.node.services.get(id)
     }
@@ -867,14 +878,15 @@ impl Core {
         &self.node.overrides
     }
 
-    /// Changes whenever the plan of the path checks or the values in gossip can have changed. Only
-    /// changes that come with time alone are left out, for example that a silent member counts as
-    /// dead.
+    /// A counter that increases whenever the plan of the path checks or the values in gossip may
+    /// have changed. It misses only changes that come with time alone, such as a silent member that
+    /// counts as dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
     }
 
-    /// The number of decisions about VIPs so far. No VIP gets another holder without one.
+    /// The number of decisions about VIPs so far. While it stays the same, no VIP has got another
+    /// holder.
     pub fn vip_decisions(&self) -> u64 {
         self.agenda.decisions
     }

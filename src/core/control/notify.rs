@@ -16,29 +16,32 @@ use super::Core;
 use crate::model::{Cause, Time, Transition, VipId, VipState};
 use crate::vip::VipInstance;
 
-/// How long a command may continue after the next transition of its VIP.
+/// How long a `notify` command may keep running after the next transition of its VIP.
 pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
-/// From the last sign of another holder until its commands have surely ended.
+/// After a split brain, the remaining holder runs its `notify` commands again, so that they have
+/// the last effect. It waits this long after the last sign of the other holder, until that node's
+/// commands have surely ended.
 const AFTER_CONFLICT: Duration = OUTDATED_TIME.saturating_add(Duration::from_millis(500));
-/// The first and the longest pause after a failure.
+/// The first and the longest pause before failed `notify` commands run again.
 const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The first and the longest pause while the path checks fail. The commands may only send mail, and
-/// a firewall may be the cause.
+/// The first and the longest pause between runs of `notify` while the path checks fail. The pauses
+/// grow long, because the commands may only send mail, and a firewall may fail the checks for good.
 const PATH_PAUSES: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(3600));
-/// A node that is ready has this time to become a candidate: the first results of its checks may be
-/// missing.
+/// After its start, a ready node has this time to become a candidate before `notify` runs for
+/// FAULT. The first results of its checks may still be missing.
 const FIRST_RESULTS: Duration = Duration::from_secs(2);
-/// The start of a node is over after this time, even if it isn't ready.
+/// If a node is still no candidate this long after its start, `notify` runs for FAULT, even if the
+/// node isn't ready.
 const LONGEST_START: Duration = Duration::from_secs(10);
 
 /// The runs of `notify` for all VIPs that have such commands.
 #[derive(Debug, Default)]
 pub struct Schedule(BTreeMap<VipId, Runs>);
 
-/// A run that is due without a transition.
+/// A run of a VIP's `notify` commands that is due although the VIP's state has not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repetition {
-    /// A transition to the present state.
+    /// The arguments for the commands: a transition from the present state to itself.
     pub transition: Transition,
     /// Only the commands that have failed need to run.
     pub is_after_failure: bool,
@@ -48,18 +51,19 @@ pub struct Repetition {
 struct Runs {
     /// The time of the transition whose commands still run.
     running: Option<Time>,
-    /// The cause that the latest run has got.
+    /// The cause that was passed to the latest run of the commands.
     cause: Option<Cause>,
-    /// When FAULT is due, as long as the VIP has had no transition.
+    /// When the commands run for FAULT, if the VIP stays in `Initialize` after the node's start.
     fault_at: Option<Time>,
     after_failure: Retry,
     for_path: Retry,
     after_conflict: Option<Time>,
-    /// The highest term that is known. A higher one shows another holder, even if its hold is over.
+    /// The highest term of the VIP that this node knows of. If a member advertises a higher one,
+    /// another node has held the VIP, even if that hold is over.
     term: u32,
 }
 
-/// Attempts with pauses that double.
+/// The schedule of retries with exponential backoff.
 #[derive(Debug, Default)]
 struct Retry {
     due_at: Option<Time>,
@@ -94,7 +98,8 @@ impl Schedule {
         );
     }
 
-    /// Records that commands have ended. False if later ones have replaced them.
+    /// Records that the commands for a transition have ended. Returns `false` if a later run has
+    /// replaced them.
     pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
         let is_latest = |runs: &&mut Runs| {
             (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause))
@@ -111,7 +116,8 @@ impl Schedule {
         true
     }
 
-    /// Records that a member advertises a VIP that this node holds.
+    /// Records a split brain: a member advertises that it holds a VIP that this node holds, too.
+    /// The commands will run again afterwards.
     pub fn record_conflict(&mut self, vip: VipId, now: Time) {
         if let Some(runs) = self.0.get_mut(&vip) {
             runs.after_conflict = Some(now + AFTER_CONFLICT);
@@ -137,7 +143,8 @@ impl Schedule {
         self.0.values().any(|runs| runs.running.is_some())
     }
 
-    /// The VIPs for which a run is still owed, with its cause. A new daemon gets them.
+    /// The VIPs whose commands still have to run, each with the cause for that run. An upgrade
+    /// passes them to the new daemon.
     pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
         let is_owed = |runs: &Runs| {
             runs.fault_at
@@ -171,7 +178,7 @@ impl Schedule {
         }
     }
 
-    /// The runs that are due. They count as begun.
+    /// Returns the runs of `notify` that are due without a transition, and counts them as begun.
     pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
         let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
         self.0
@@ -212,7 +219,8 @@ impl Runs {
         if core.fails_path_checks(id) {
             self.for_path.due_at.get_or_insert(now);
         } else {
-            // The pause stays, so that a path that fails again and again causes few runs.
+            // The path works again. Keep the length of the pause, so that a path that fails again
+            // and again causes few runs.
             self.for_path.due_at.take_if(|at| now >= *at);
         }
         if self.running.is_some() {

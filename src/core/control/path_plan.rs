@@ -27,33 +27,36 @@ use crate::vip::VipInstance;
 /// How many nodes check each VIP.
 const CHECKING_NODES: usize = 2;
 const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
-/// The time between two checks of a proxy with few clients. `ufw limit` blocks a source at its
-/// sixth connection in 30 s, and then no client would show that the checks are wrong. Four of these
-/// and one of the next kind stay below that.
+/// The time between two path checks of a proxy with few clients. `ufw limit` blocks a source at its
+/// sixth connection in 30 s. The checks would then fail, and an idle proxy has no clients that show
+/// them to be wrong. Four checks at this interval and one at [`HOLDER_INTERVAL`] stay below that
+/// limit.
 const IDLE_INTERVAL: Duration = Duration::from_millis(7600);
-/// The time between two checks at a holder's own address, while there is no closed port to compare
-/// them with.
+/// The time between two path checks of a holder's own address. They can be rare while no node has a
+/// closed port, because only then is the result compared.
 const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
-/// So many checks of one kind begin together. With more, the interval grows.
+/// The most path checks of one kind that begin in the same second. With more, they are delayed and
+/// their interval grows.
 const CHECKS_PER_SECOND: usize = 20;
 /// The plan is made again after each change, and at this interval: members fall silent without an
 /// event.
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What one plan needs to know of the earlier ones.
+/// The state that is kept from one plan of the path checks to the next.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PathPlan {
-    /// See [`Way::Node`].
+    /// Increases when checks through a VIP begin to fail. That restarts the checks of the nodes'
+    /// own addresses; see [`Way::Node`].
     round: u64,
     /// The path checks of some VIP fail.
     has_alarm: bool,
     planned_at: Time,
-    /// The core's revision at that time.
+    /// The core's revision when the last plan was made.
     revision: u64,
 }
 
 impl PathPlan {
-    /// The checks for the present holders. `None` if no new plan is due.
+    /// Plans the path checks for the present holders. Returns `None` if no new plan is due.
     pub(super) fn update(
         &mut self,
         vips: &[VipInstance],
@@ -115,7 +118,7 @@ fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
         })
 }
 
-/// What the results of the checks depend on, of this node's configuration and state.
+/// The facts about this node's configuration and state that the evaluation of path checks needs.
 pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     let is_measurable = checked_services(context).any(|(_, settings)| {
         addresses_at(context.node.settings.address, &settings.listeners)
@@ -167,15 +170,17 @@ impl Planner<'_> {
             let is_old_holder = vip.ring().next.is_some() && !is_elsewhere(leader);
             for (service, settings) in checked_services(self.context) {
                 let backends = forwarded_backends(service, settings);
-                // A holder without a backend refuses the clients, and reports that itself.
+                // A forwarded service is checked only if the holder reaches a backend. Without one
+                // it refuses all clients, and reports that itself.
                 let is_served = || service.is_reached_by(holder.member) == Some(true);
                 for address in settings.frontends(&vip.settings().addresses) {
                     let backends = of_same_version(&backends, address.ip());
                     let source = if is_elsewhere(vip) {
                         Some(Source::Any)
                     } else {
-                        // This node's own rules would send a check of a forwarded service to a
-                        // backend.
+                        // This node still has the VIP's address, so the check has to leave through
+                        // the ring. That can't work for a forwarded service: this node's own DNAT
+                        // rules would send the check to a backend.
                         self.own_source(address, vip.settings().is_routed)
                             .filter(|_| is_old_holder && !settings.is_forwarded)
                     };
@@ -203,12 +208,13 @@ impl Planner<'_> {
         checks
     }
 
-    /// The hold whose path this node checks, if it is one of the nodes that do.
+    /// The holder whose path this node checks for a VIP; `None` if other nodes do that.
     fn hold_to_check(&self, vip: &VipInstance) -> Option<Holder> {
         let Context {
             now, members, node, ..
         } = *self.context;
-        // Other obstacles are faults of this node, which would fail its checks, too.
+        // A node that is ineligible for another reason has a fault of its own, such as a lost link,
+        // which would fail its checks.
         let is_working = matches!(
             vip.candidate.obstacle,
             None | Some(Cause::Drain | Cause::Ineligible)
@@ -220,7 +226,8 @@ impl Planner<'_> {
             .get(id)
             .filter(|holder| holder.is_responsive(now) && self.has_own_config(holder))?;
         let advertised = holder.advertised(vip.id())?;
-        // The checks of an old holder leave through the ring.
+        // A node that still drains the VIP sends its checks to the next node of the ring. So it can
+        // check only if that node is the holder.
         let precedes_holder =
             !vip.settings().is_all_active && vip.ring().next == Some(advertised.mac);
         let is_chosen = (is_elsewhere(vip) || precedes_holder) && self.is_chosen_to_check(vip);
@@ -230,8 +237,9 @@ impl Planner<'_> {
         })
     }
 
-    /// The best candidates check a VIP; without any, all other nodes. A node on which the VIP
-    /// drains can't check all services, so it comes last.
+    /// Whether this node is one of those that check the path through a VIP. The best candidates do;
+    /// without any, all other nodes do. A node on which the VIP drains can't check all services, so
+    /// it counts as no candidate here.
     fn is_chosen_to_check(&self, vip: &VipInstance) -> bool {
         let mut able = self
             .context
@@ -251,7 +259,8 @@ impl Planner<'_> {
         member.advertisement().config == self.context.node.settings.config
     }
 
-    /// How this node checks an address that it has itself.
+    /// The source for a path check of an address that this node's kernel has itself. The check has
+    /// to be sent out to the router, or to the next node of the ring.
     fn own_source(&self, address: SocketAddr, through_router: bool) -> Option<Source> {
         let &(own, has_default_route) = self.host.sources.get(&address.ip())?;
         if through_router {
@@ -296,10 +305,11 @@ impl Planner<'_> {
         checks
     }
 
-    /// The member that this node checks through a VIP that all serve, or through the tunnel: the
-    /// next one in the ring, if it is eligible.
+    /// The next member in the ring of a VIP with `active = "all"` or with a route, which this node
+    /// checks through that VIP. `None` if that member isn't eligible.
     fn next_in_ring(&self, vip: &VipInstance) -> Option<MemberId> {
-        // A node that the network cuts off from the ring would blame the next one.
+        // A node that doesn't receive the ring's packets itself doesn't check: the fault is in the
+        // network, and it would blame the next node.
         let is_checked = (vip.settings().is_all_active || vip.settings().is_routed)
             && !vip.misses_spread_packets();
         let next = vip.ring().next.filter(|_| is_checked)?;

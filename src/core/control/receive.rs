@@ -75,9 +75,9 @@ impl Core {
         let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
         let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
         let is_new_contact = is_returning || known.is_none();
-        // A new member gets an advertisement at once, not only after an interval.
+        // Advertise at once to a new member, instead of letting it wait for an interval.
         self.effects.advertise_now |= known.is_none();
-        // The last decision may have counted the member as silent.
+        // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         let lost_services = self.services_lost_by(from, &advertisement);
         match self.node.members.record_advertisement(
@@ -95,7 +95,8 @@ impl Core {
                 }
             }
         }
-        // The holder hands over as soon as this node proves that it still reaches these backends.
+        // The sender holds a VIP and has just lost these services' backends. Check them at once: it
+        // hands the VIP over as soon as this node shows that it still reaches them.
         self.node.services.check_now(
             |service| lost_services.contains(&service),
             &mut self.effects,
@@ -111,8 +112,9 @@ impl Core {
         }
     }
 
-    /// Reports the VIPs that both this node and `from` hold, and announces those whose clients may
-    /// use another machine. Returns whether `from` needs this node's state at once.
+    /// Compares a member's new advertisement with this node's VIPs. Reports a conflict for each VIP
+    /// that both hold, and announces the VIPs whose clients may have learned another MAC address.
+    /// Returns whether `from` needs this node's advertisement at once.
     fn compare_vips(
         &mut self,
         from: MemberId,
@@ -147,18 +149,21 @@ impl Core {
                     .reported_holder
                     .is_none_or(|holder| holder.member == settings.me)
             {
-                // The member was cut off, and so were some clients. If it knows another holder,
-                // that conflict has to be decided first.
+                // The member returns from a network split, and clients on its side may have lost
+                // the way to this holder. So announce the VIP, unless the member knows another
+                // holder: that conflict has to be decided first.
                 vip.announce(false);
             }
-            // R5: the claim ends as soon as its sender learns of the holder.
+            // Reply at once to a claim for a VIP that has a holder. The claim ends as soon as its
+            // sender learns of that (R5 of `PROTOCOL.md`).
             needs_reply |= theirs.claims
                 && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
         }
         needs_reply
     }
 
-    /// A `preempt_delay` counts from the first contact with the holder, also after a network split.
+    /// Restarts `preempt_delay` for the VIPs that `holder` holds. The delay counts from the first
+    /// contact with the holder, also after a network split.
     fn restart_preempt_delays(&mut self, holder: MemberId, now: Time) {
         for vip in &mut self.vips {
             if self
@@ -194,8 +199,9 @@ impl Core {
         .collect()
     }
 
-    /// Whether the holder of a VIP has lost this backend with all others of its service, and so
-    /// needs this node's results at once.
+    /// Whether the holder of a VIP that tracks this backend's service has lost all usable backends
+    /// of a tracked service. That holder needs this node's results at once, to decide on a
+    /// hand-over.
     pub(super) fn is_lost_by_holder(&self, backend: BackendId, now: Time) -> bool {
         let NodeState {
             members, services, ..
@@ -232,7 +238,8 @@ impl Core {
         resignation: Resignation,
         now: Time,
     ) {
-        // A copy that arrives late shows nothing about the member: its daemon may work again.
+        // The guard repeats its resignations. Only the first copy shows that the daemon is dead: by
+        // the time of a late one it may work again.
         if !self
             .node
             .members
@@ -251,14 +258,16 @@ impl Core {
             successor,
             ..
         } = resignation;
-        // This node also votes for the addresses of VIPs that it doesn't have.
+        // End the votes first. This node also votes on the addresses of VIPs that its own
+        // configuration lacks.
         if let Some(quorum) = &mut self.node.quorum {
             quorum.record_resignation(from, id, term);
         }
         if self.vip(id).is_none() {
             return;
         }
-        // The member resends it until it receives the acknowledgement.
+        // The member repeats a resignation until it is acknowledged. Only the first copy starts an
+        // election.
         let is_new = !self.node.members.has_resigned(from, id, term);
         let is_current = self.node.members.record_resignation(from, id, term);
         self.with_vip(id, now, |vip, context| {
@@ -266,7 +275,8 @@ impl Core {
                 vip.in_election(context, |election, situation| {
                     election.member_resigned(from, successor, situation);
                 });
-                // If this node holds the VIP, both did. Clients may still send to the other one.
+                // If this node holds the VIP, there were two holders. Announce it again, because
+                // clients may still send to the one that has resigned.
                 vip.announce(true);
             }
         });
@@ -292,7 +302,8 @@ impl Core {
         let Some(request) = quorum.next_request(now, advertises) else {
             return;
         };
-        // A node that receives nothing can still have the votes of members that seem dead to it.
+        // Votes are given back to all members, even those that seem dead. If this node merely
+        // receives nothing, they may still have promised it their votes.
         let returns_votes = !request.unused.is_empty();
         let members = self.node.members.iter();
         for (to, _) in members.filter(|(_, member)| returns_votes || member.is_present(now)) {
@@ -324,11 +335,11 @@ impl Core {
         }
     }
 
-    /// Whether a member's request for a term of a VIP is still valid, and no better node claims the
-    /// VIP (R12).
+    /// Whether this node may vote for a member's hold of a VIP in this term: the member has not
+    /// resigned from it, and no node of higher rank claims the VIP, too (R12 of `PROTOCOL.md`).
     fn may_vote_for(&self, member: MemberId, vip: VipId, term: u32, now: Time) -> bool {
         let members = &self.node.members;
-        // A resignation can overtake the last request.
+        // The member's resignation can arrive before its last vote request.
         let has_resigned = members.has_resigned(member, vip, term);
         let claims = members
             .advertised(member, vip)
@@ -344,10 +355,12 @@ impl Core {
         let could_beacon = may_beacon(&self.node, &self.vips, now);
         if let Some(quorum) = &mut self.node.quorum {
             quorum.record_grant(from, grant, now);
-            // Such a vote can count for less than the one that it replaces.
+            // A vote that names other lists of voters can count for less than the vote that it
+            // replaces. So check all holds again.
             self.effects.wakes_all_vips |= !grant.other_lists.is_empty();
         }
-        // The fence waits for the beacon that the missing grants prevented.
+        // If missing grants have prevented a beacon, and this grant allows it, send it at once,
+        // before the fence closes.
         self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);
     }
 }

@@ -19,19 +19,19 @@ use crate::model::Time;
 use crate::model::timing::{ARP_CONVERGENCE, LONGEST_SLEEP};
 use crate::vip::VipInstance;
 
-/// The process has paused if it wakes later than half an advertisement interval, but within these
-/// limits.
+/// The process counts as having paused if it wakes more than half an advertisement interval late.
+/// That threshold is clamped to this range.
 const SHORTEST_PAUSE: RangeInclusive<Duration> =
     Duration::from_millis(15)..=Duration::from_millis(50);
-/// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its
-/// leave.
+/// How long a stopping node waits until its successors have acknowledged its resignations, and
+/// until gossip has announced that it leaves.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "most steps are outputs")]
 pub enum Step {
-    /// The process has woken this much too late.
+    /// The process has woken this much too late, so it has paused.
     Paused(Duration),
     /// [Record](Core::record) the inputs that follow from the guard's reports.
     ReadGuard,
@@ -45,7 +45,7 @@ pub enum Step {
     SendOrders,
     /// Replace the guard, or ask it for a heartbeat.
     Guard(supervisor::Action),
-    /// The decisions of this round are carried out. There is time for the status.
+    /// All decisions of this round are carried out, so the driver can update status and gossip.
     Report,
     /// The node stops: accept no more clients.
     CloseListeners,
@@ -57,7 +57,7 @@ pub enum Step {
     Sleep(Time),
 }
 
-/// Where the control loop is.
+/// The position of the control loop in its sequence of steps.
 #[derive(Debug, Clone, Default)]
 pub struct Round {
     phase: Phase,
@@ -88,8 +88,9 @@ impl Round {
         self.woke_at
     }
 
-    /// The next step, now that the last one is done. `has_left_gossip`: that follows some time
-    /// after [`Step::LeaveGossip`].
+    /// Returns the next step of the control loop. Call this when the last one is done.
+    /// `has_left_gossip` is true once gossip has announced this node's leave, some time after
+    /// [`Step::LeaveGossip`].
     pub fn next_step(
         &mut self,
         core: &mut Core,
@@ -127,8 +128,9 @@ impl Round {
         }
     }
 
-    /// The election needs no notice of a pause. But the guard may have paused too, and the other
-    /// nodes may have changed the ring.
+    /// Begins a round, and detects a process pause. The election is safe without knowing of one.
+    /// But the guard may have paused too, and needs more time to reply, and the other nodes may
+    /// have changed the ring.
     fn wake(&mut self, core: &mut Core, supervisor: &mut Supervisor, now: Time) -> Option<Step> {
         self.woke_at = now;
         let shortest = (core.interval() / 2).clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
@@ -146,8 +148,9 @@ impl Round {
         Step::Sleep(*self.deadline.insert(deadline.min(now + LONGEST_SLEEP)))
     }
 
-    /// The node leaves gossip after it has handed over its VIPs, and after the connections through
-    /// them: the new holders pass their packets only to a member.
+    /// The next step of a node that is stopping, if one is due. It leaves gossip only after it has
+    /// handed over its VIPs and their connections have drained, because the new holders pass
+    /// packets only to a member.
     fn continue_stop(&mut self, core: &Core, has_left_gossip: bool, now: Time) -> Option<Step> {
         let since = core.node.stop?.since;
         if core.vips().iter().any(VipInstance::is_draining) {

@@ -20,7 +20,8 @@ use crate::node::Readiness;
 use crate::services::Services;
 use crate::vip::SavedVip;
 
-/// The state of a core, without members and overrides.
+/// The state of a core that an upgrade passes to the new daemon. Members and overrides are passed
+/// separately, as inputs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedState {
@@ -37,8 +38,8 @@ pub struct SavedState {
 }
 
 impl Core {
-    /// Whether [`save`](Self::save) loses nothing important: no VIP is on its way to or from this
-    /// node.
+    /// Whether [`save`](Self::save) would lose nothing important now: this node is neither
+    /// acquiring nor releasing a VIP.
     pub fn can_save(&self, now: Time) -> bool {
         self.vips
             .iter()
@@ -78,10 +79,11 @@ impl Core {
         for (input, at) in inputs {
             self.record(input, at);
         }
-        // The old daemon has reacted to them.
+        // Drop the reactions to these replayed inputs. The old daemon has already carried them out.
         self.effects.outputs.clear();
         self.awaiting_reply.clear();
-        // This daemon's health checks have to pause for backends in maintenance.
+        // Apply the overrides now, so that this daemon's health checks pause for backends in
+        // maintenance.
         self.apply_overrides(now);
         self.advertiser.broadcast_sequence = state.broadcast_sequence;
         self.outbox.last_id = state.last_resignation;
@@ -104,7 +106,8 @@ impl Core {
             inherited.set_listening(own.is_listening() || inherited.is_listening());
         }
         node.services = state.services;
-        // The guard of a node that has become a witness removes all addresses.
+        // A node that the new configuration makes a witness inherits no VIP. Its guard then removes
+        // all addresses.
         for vip in self.vips.iter_mut().filter(|_| !node.settings.witness) {
             match state.vips.remove(&vip.id()) {
                 Some(saved) => vip.restore(saved, now),
@@ -116,8 +119,8 @@ impl Core {
         self.retire_votes();
         self.apply_overrides_at = Some(Time::ZERO);
         self.effects.push(Output::PoolsChanged);
-        // The status of the new daemon needs the eligibility for each VIP before the first round.
-        // No claim is old enough for an order yet.
+        // Decide once, so that the new daemon's status has each VIP's eligibility before the first
+        // round. This can't order a hold, because no claim is old enough yet.
         self.decide(now);
     }
 }

@@ -19,22 +19,24 @@ use crate::vip::VipInstance;
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// A guard that has sent nothing for this long is asked for a sign of life. Together with its time
-/// for the answer this is shorter than the rest of a lease, so a draining VIP keeps its addresses.
+/// A guard that has sent nothing for this long is asked for a heartbeat. This time and the timeout
+/// for the reply are together shorter than the rest of an address's lifetime. So a hung guard is
+/// replaced before a draining VIP loses its addresses.
 const IDLE_TIME: Duration = Duration::from_millis(800);
-/// An idle guard has at least this time for the answer, because no client waits for it.
+/// An idle guard has at least this time to send a heartbeat. That can be generous, because no
+/// client waits for it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ask the guard for a sign of life.
+    /// Ask the guard for a heartbeat.
     Ask,
     /// Kill the guard, because it does not answer.
     KillHung,
     /// Kill the guard, because it has an old configuration.
     KillOutdated,
-    /// Start a guard that continues with these VIPs. If that fails, the guard counts as
+    /// Start a guard that inherits the state of these VIPs. If that fails, the guard counts as
     /// [lost](Supervisor::lose).
     Start(BTreeMap<VipId, Inherited>),
 }
@@ -43,15 +45,16 @@ pub enum Action {
 #[derive(Debug, Clone, Default)]
 pub struct Supervisor {
     state: State,
-    /// How long the guard may take for an answer. It needs microseconds, or reports that it is
-    /// busy.
+    /// How long the guard may take to reply to an order. Normally it needs microseconds, and a busy
+    /// guard sends heartbeats.
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
     /// Orders that need an answer are recorded, but not sent yet.
     has_unsent_orders: bool,
     idle: Idle,
-    /// When the guard was started; `None` unless it follows one that was lost.
+    /// When the latest guard was started, if it replaced one that had died or hung; otherwise
+    /// `None`.
     restarted_at: Option<Time>,
     /// The configuration has changed since the latest guard was started.
     is_outdated: bool,
@@ -59,14 +62,14 @@ pub struct Supervisor {
     present: BTreeSet<VipId>,
 }
 
-/// The watch over a guard that has no orders.
+/// The state of the heartbeat check for a guard that has no orders to reply to.
 #[derive(Debug, Default, Clone, Copy)]
 enum Idle {
     /// A report has just arrived.
     #[default]
     Reported,
     SilentSince(Time),
-    /// The question is not sent yet.
+    /// A request for a heartbeat is due, but not sent yet.
     Asking,
     AskedAt(Time),
 }
@@ -75,8 +78,8 @@ enum Idle {
 enum State {
     #[default]
     Running,
-    /// `holds_end_at`: when the core has to give up the holds, if it may continue them without a
-    /// guard.
+    /// No guard runs, and the next one starts at `restart_at`. If `holds_end_at` is set, the core
+    /// may continue its holds without a guard until then.
     Missing {
         restart_at: Time,
         holds_end_at: Option<Time>,
@@ -98,8 +101,8 @@ impl Supervisor {
     /// what matters.
     pub fn record_order(&mut self, order: &VipOrder, now: Time) {
         match (&mut self.state, order) {
-            // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard
-            // removes its addresses.
+            // A VIP is released while no guard runs. The beacons for the other VIPs keep its fence
+            // open, and only a guard can remove its addresses. So start one at once.
             (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
             (State::Missing { .. }, _)
             | (_, VipOrder::Announce { .. } | VipOrder::SetRing(_) | VipOrder::Route { .. }) => {}
@@ -107,8 +110,8 @@ impl Supervisor {
         }
     }
 
-    /// Starts the time for the guard's answer. The daemon may have paused since it recorded the
-    /// orders.
+    /// Starts the timeout for the guard's reply. It counts from the sending, because the daemon may
+    /// have paused since it recorded the orders.
     pub fn record_orders_sent(&mut self, now: Time) {
         if let Idle::Asking = self.idle {
             self.idle = Idle::AskedAt(now);
@@ -129,16 +132,17 @@ impl Supervisor {
 
     fn timeout(&self) -> Duration {
         match self.state {
-            // On a busy machine, the next guard would start no faster.
+            // A starting guard gets more time. If it is slow because the machine is busy, its
+            // replacement would be no faster.
             State::Starting { .. } => (self.answer_timeout * 2).max(START_TIMEOUT),
-            // A guard without VIPs gets orders only for a takeover, which clients wait for. Its
-            // replacement costs nothing.
+            // A guard without VIPs gets orders only for a takeover, which clients wait for.
+            // Replacing it costs nothing, so the timeout is short.
             _ if self.present.is_empty() => self.answer_timeout.min(GUARD_ANSWER),
             _ => self.answer_timeout,
         }
     }
 
-    /// Stores what a report says, and returns what the core has to handle.
+    /// Records a report of the guard, and returns the inputs for the core that follow from it.
     pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
         self.answer_due = None;
         self.idle = Idle::Reported;
@@ -161,7 +165,7 @@ impl Supervisor {
         }
         let current_term = core.vip(vip)?.term();
         let input = match report {
-            // The answer to an order of an earlier term. The answer to the latest order follows.
+            // Ignore the confirmation of an earlier term's order. That of the latest order follows.
             VipReport::Held { term, .. } if term != current_term => return None,
             VipReport::Held { until, .. } => Input::Held { vip, until },
             VipReport::Released => Input::Released { vip },
@@ -201,7 +205,8 @@ impl Supervisor {
         Some(input)
     }
 
-    /// A new guard has removed the addresses that it did not inherit.
+    /// Handles a new guard's report that it has started. It has removed all addresses that it did
+    /// not inherit, so those VIPs are reported as lost.
     fn handle_start(&mut self, core: &Core) -> Vec<Input> {
         let State::Starting { inherited } = &self.state else {
             return Vec::new();
@@ -221,8 +226,8 @@ impl Supervisor {
         inputs
     }
 
-    /// The guard has ended. The next one starts at once, except after one that was lost right after
-    /// its start.
+    /// Records that the guard has ended. The next one starts at once, unless this one was itself a
+    /// replacement that has just started. Then it starts after [`RESTART_INTERVAL`].
     pub fn lose(&mut self, now: Time) {
         let at_once = self
             .restarted_at
@@ -235,13 +240,15 @@ impl Supervisor {
         };
     }
 
-    /// The daemon has another configuration. `needs_new_guard`: the VIPs or the times have changed.
+    /// Applies a reloaded configuration. `needs_new_guard` is true if the VIPs or the times have
+    /// changed.
     pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
         self.answer_timeout = core.timing().guard_timeout();
         self.is_outdated |= needs_new_guard;
     }
 
-    /// The first guard of a new daemon follows that of the old one.
+    /// Prepares the first guard of the new daemon after an upgrade. That guard inherits the holds
+    /// of the old daemon's guard.
     pub fn take_over(&mut self, core: &Core, now: Time) {
         self.present = core
             .vips()
@@ -253,11 +260,13 @@ impl Supervisor {
         self.lose(now);
     }
 
-    /// What has to be done now. All reports that had arrived at `read_at` are handled.
+    /// What the daemon has to do with its guard now. The caller has handled all reports that had
+    /// arrived by `read_at`.
     pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
         self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
         if let Some(quorum) = core.node.quorum.as_mut().filter(|_| self.is_at_rest()) {
-            // The present guard has removed all addresses that it doesn't hold.
+            // The running guard has the current configuration, so it has removed the addresses that
+            // a reload has dropped. Their votes can be given back.
             quorum.return_retired_votes();
         }
         if core.node.guard_runs && !matches!(self.state, State::Running) {
@@ -273,7 +282,8 @@ impl Supervisor {
                 self.state = State::Starting {
                     inherited: held.map(|(id, _)| *id).collect(),
                 };
-                // The time for the start begins when the guard has got its configuration.
+                // The timeout for the start begins only when the guard's configuration has been
+                // sent.
                 self.has_unsent_orders = true;
                 self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
                 Some(Action::Start(vips))
@@ -282,8 +292,8 @@ impl Supervisor {
                 self.lose(now);
                 Some(Action::KillHung)
             }
-            // A guard that is starting first has to renew the leases. Otherwise they would end
-            // during a fast series of reloads.
+            // Replace an outdated guard only when it runs. One that is starting first has to renew
+            // the addresses' lifetimes, or they would expire during a fast series of reloads.
             State::Running if self.is_outdated => {
                 self.restarted_at = None;
                 self.lose(now);
@@ -294,7 +304,8 @@ impl Supervisor {
         }
     }
 
-    /// The control loop wakes often enough for these times, so they have no deadline.
+    /// Asks a silent guard for a heartbeat, and has it killed if none comes. This needs no
+    /// deadline, because the control loop wakes often enough anyway.
     fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<Action> {
         match self.idle {
             Idle::Reported => self.idle = Idle::SilentSince(now),
@@ -324,7 +335,7 @@ impl Supervisor {
         matches!(self.state, State::Running) && !self.is_outdated
     }
 
-    /// Whether the latest guard follows one that was lost.
+    /// Whether the latest guard has replaced one that had died or hung.
     pub fn has_restarted(&self) -> bool {
         self.restarted_at.is_some()
     }
@@ -335,8 +346,8 @@ impl Supervisor {
     }
 }
 
-/// The VIPs that the kernel has. Right after the loss of a guard the core continues its holds
-/// without one, until `holds_end_at`.
+/// The state that a new guard inherits for each VIP: hold, draining and ring. With `holds_end_at`,
+/// the core first extends its holds to that time, so that they outlast the guard's start.
 fn inherited_vips(
     core: &mut Core,
     holds_end_at: Option<Time>,

@@ -40,9 +40,10 @@ pub(crate) struct Election {
     state: State,
     /// The term of this node's hold, or the highest term that any node has advertised.
     term: u32,
-    /// The node that was last seen to hold the VIP, also this one.
+    /// The node that was last seen to hold the VIP. That can be this node.
     last_holder: Option<MemberId>,
-    /// The successor that has not acknowledged this node's resignation, and the time of that.
+    /// The successor that has not acknowledged this node's resignation yet, and when this node
+    /// resigned.
     unacknowledged: Option<(MemberId, Time)>,
     /// When [`update`](Self::update) is due even if nothing happens.
     deadline: Option<Time>,
@@ -54,11 +55,12 @@ enum State {
     /// This node isn't eligible.
     #[default]
     Initialize,
-    /// This node waits for its slot. Without a vacancy, another node holds or claims the VIP.
+    /// This node is eligible, and waits. With a [`Vacancy`] the VIP has no holder, and the node
+    /// waits for its turn to claim it. Without one, another node holds or claims the VIP.
     Backup(Option<Vacancy>),
     /// This node probes the address. It advertises its claim, except while the address answers.
     Claiming(Vacancy, Attempt),
-    /// The guard has the order to add the addresses. It refuses that from `until` on.
+    /// The guard has the order to add the addresses. From `until` on it refuses that order.
     Acquiring {
         vacancy: Vacancy,
         ordered_at: Time,
@@ -74,7 +76,7 @@ enum State {
     },
 }
 
-/// One claim, and the probe that is next.
+/// One attempt to acquire the VIP: when this node advertised its claim, and its next probe.
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
     claimed_at: Time,
@@ -84,15 +86,15 @@ struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     DueAt(Time),
-    /// The guard repeats this time when it confirms the probe. So the confirmation of an older
-    /// probe doesn't count.
+    /// The probe was ordered at this time. The guard repeats the time in its confirmation, so that
+    /// the confirmation of an older probe doesn't count.
     RequestedAt(Time),
 }
 
 /// What the election asks of the rest of the core.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// A probe, or the first order of a hold.
+    /// An order for the guard: a probe, or the first order of a hold.
     Order(VipOrder),
     /// The guard has to remove the addresses from the interface. With `drain`, the connections of
     /// this node should continue.
@@ -101,12 +103,12 @@ pub(crate) enum Action {
     },
     /// Ask a silent holder for an advertisement.
     Query(MemberId),
-    /// Send the resignation from the current term, with this successor.
+    /// Send the other nodes a resignation from the current term, which names this successor.
     Resign(Option<MemberId>),
     Transition(Transition),
 }
 
-/// What a new daemon needs to continue an election without a transition.
+/// What the new daemon of an upgrade needs to continue an election without a transition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedElection {
@@ -117,9 +119,11 @@ pub(crate) struct SavedElection {
     hold: Option<(Time, Time)>,
 }
 
-/// The decisions, once in each round (R1).
+/// The decisions of the election, which are made once in each round of the control loop (R1 of
+/// `PROTOCOL.md`).
 impl Election {
-    /// An election whose first hold on this node has a term above this one (R24).
+    /// An election for a new VIP, whose first hold on this node gets a term above `term` (R24 of
+    /// `PROTOCOL.md`).
     pub(crate) fn after_term(term: u32) -> Self {
         Self {
             term,
@@ -131,7 +135,8 @@ impl Election {
     /// eligibility.
     pub(crate) fn update(&mut self, situation: &Situation<'_>) {
         let now = situation.now;
-        // A hold keeps its term.
+        // Follow the highest term that any member advertises, except during an own hold, whose term
+        // must not change.
         if self.intent() != Intent::Hold {
             self.term = self.term.max(situation.members.highest_term(situation.vip));
         }
@@ -152,7 +157,8 @@ impl Election {
             (Claiming(vacancy, attempt), None) => {
                 self.state = self.seek(Some(vacancy), Some(attempt), situation);
             }
-            // The claim is withdrawn only when the guard can't let the kernel answer any more (R7).
+            // The guard hasn't confirmed the order in time. It may still have added the addresses,
+            // so withdraw the claim only when the fence has surely closed (R7 of `PROTOCOL.md`).
             (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.give_up(now),
             (state @ Acquiring { until, .. }, _) => {
                 self.state = state;
@@ -179,19 +185,22 @@ impl Election {
         }
     }
 
-    /// The next state of an eligible node that has given no order.
+    /// The next state of an eligible node that hasn't ordered a hold: it waits as a backup, or
+    /// begins or continues an attempt to acquire the VIP.
     fn seek(
         &mut self,
         vacancy: Option<Vacancy>,
         attempt: Option<Attempt>,
         situation: &Situation<'_>,
     ) -> State {
-        // R5. This needs no deadline: the core decides again when a member falls silent.
+        // A node doesn't claim while it receives a holder (R5 of `PROTOCOL.md`). That needs no
+        // deadline: the core decides again when a member falls silent.
         if situation.holder().is_some() {
             self.unacknowledged = None;
             return Backup(None);
         }
-        // R5 and R6. Of two claims that have crossed, the one of the higher rank stays.
+        // Wait while another member receives a holder, or while another node claims the VIP (R5 and
+        // R6 of `PROTOCOL.md`). If this node has claimed it too, it only yields to a higher rank.
         let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
         let claimed_until = || situation.waits_for_claims_until(goes_first);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
@@ -224,7 +233,8 @@ impl Election {
         self.attempt(vacancy, attempt, situation)
     }
 
-    /// The one way to acquire the VIP: claim, probe, order (R4).
+    /// Advances an attempt to acquire the VIP: advertise a claim, probe the address, and then order
+    /// the hold from the guard (R4 of `PROTOCOL.md`).
     fn attempt(
         &mut self,
         mut vacancy: Vacancy,
@@ -233,8 +243,8 @@ impl Election {
     ) -> State {
         let now = situation.now;
         let half = situation.claim_time() / 2;
-        // R7: however long this node has paused, it gives an order only in the first half of a
-        // claim.
+        // A hold is ordered only in the first half of a claim. After that, for example after a
+        // process pause, claim anew and repeat the last probes (R7 of `PROTOCOL.md`).
         let mut attempt = attempt
             .filter(|attempt| now < attempt.claimed_at + half)
             .unwrap_or_else(|| {
@@ -295,7 +305,8 @@ impl Election {
                 )));
                 Probe::RequestedAt(situation.now)
             }
-            // R18: the pauses still give a crossing claim the time to arrive.
+            // With `probe = "none"` nothing is sent. The pauses between the probes remain, so that
+            // another node's simultaneous claim can arrive (R18 of `PROTOCOL.md`).
             ProbeMethod::Timeout => Probe::DueAt(vacancy.count_probe(situation)),
         }
     }
@@ -306,8 +317,8 @@ impl Election {
         self.wake_at(now);
     }
 
-    /// Releases the VIP if the hold, the fence or the grants end (R8, R13), or if this node loses a
-    /// conflict (R9).
+    /// Releases the VIP if the hold, the fence or the grants have ended, or if this node has to
+    /// yield to a second holder (R8, R9 and R13 of `PROTOCOL.md`).
     fn check_hold(&mut self, since: Time, until: Time, situation: &Situation<'_>) {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
@@ -319,8 +330,8 @@ impl Election {
         }
     }
 
-    /// Ends this node's hold (R10). The resignation follows when the guard has removed the
-    /// addresses (R11).
+    /// Orders the guard to end this node's hold. The resignation follows when the guard has removed
+    /// the addresses (R10 and R11 of `PROTOCOL.md`).
     pub(crate) fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) {
         self.actions.push(Action::Release {
             drain: successor.is_some() && cause.leaves_holder_working(),
@@ -333,7 +344,8 @@ impl Election {
         self.wake_at(now + GUARD_ANSWER);
     }
 
-    /// Begins anew, because a reload has replaced all addresses (R22).
+    /// Ends this node's hold or attempt, because a reload has replaced all addresses of the VIP
+    /// (R22 of `PROTOCOL.md`).
     pub(crate) fn replace_addresses(&mut self, now: Time) {
         match self.state {
             Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
@@ -367,11 +379,11 @@ impl Election {
     }
 }
 
-/// Reports of the guard, and resignations. They begin no attempt and give no order for a hold: only
-/// a round's decision does.
+/// The handling of the guard's reports and of resignations. These methods never begin an attempt or
+/// order a hold: only [`Election::update`] does, once all inputs are read.
 impl Election {
-    /// The guard has confirmed a hold until `end`. Returns `false`, and changes nothing, unless
-    /// that is a renewal.
+    /// Extends the present hold to `end`, which the guard has confirmed. Returns `false`, and
+    /// changes nothing, if there is no hold or `end` would shorten it.
     pub(crate) fn extend_hold(&mut self, end: Time) -> bool {
         let Holding { until, .. } = &mut self.state else {
             return false;
@@ -381,7 +393,7 @@ impl Election {
         is_renewal
     }
 
-    /// The guard has the addresses until `end`.
+    /// Handles the guard's report that it holds the addresses until `end`.
     pub(crate) fn hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
         match &mut self.state {
             Acquiring {
@@ -401,22 +413,24 @@ impl Election {
             // The new end can be earlier: a new guard may have a shorter address lifetime.
             Holding { until, .. } => *until = end,
             Releasing { .. } => {}
-            // The order has expired before its confirmation arrived.
+            // This node has given up its attempt before the confirmation arrived, so the addresses
+            // have to go again.
             Initialize | Backup(_) | Claiming(..) => {
                 self.actions.push(Action::Release { drain: false });
             }
         }
     }
 
-    /// The guard has removed the addresses, or has not added them. `cause` applies unless this node
-    /// has ordered the release.
+    /// Handles the guard's report that it has removed the addresses, or has not added them. `cause`
+    /// is the reason for the transition, unless this node has ordered the release itself.
     pub(crate) fn hold_ended(&mut self, cause: Cause, situation: &Situation<'_>) {
         match self.state {
             Releasing {
                 successor, cause, ..
             } => self.resign(successor, cause, situation),
             Holding { .. } => {
-                // An address that another program has removed comes back at once.
+                // If another program has removed an address, this node names itself as the
+                // successor, and so adds the address again at once.
                 let stays = cause == Cause::AddressRemoved && situation.own.obstacle.is_none();
                 self.resign(stays.then_some(situation.me), cause, situation);
             }
@@ -430,8 +444,9 @@ impl Election {
         self.unacknowledged = successor.map(|id| (id, situation.now));
         self.state = match situation.own.obstacle {
             Some(_) => Initialize,
-            // Without a successor, a machine outside the cluster may have taken the address. So all
-            // replies count.
+            // Without a successor, a machine outside the cluster may have taken the address. So
+            // don't start a vacancy after a resignation, which would ignore that machine's replies
+            // to probes.
             None => Backup(
                 successor.map(|_| Vacancy::after_resignation(situation.me, successor, situation)),
             ),
@@ -439,7 +454,7 @@ impl Election {
         self.report(VipState::Active, cause, None, situation);
     }
 
-    /// A member has released the VIP (R2).
+    /// Handles a member's resignation: the VIP is vacant at once (R2 of `PROTOCOL.md`).
     pub(crate) fn member_resigned(
         &mut self,
         member: MemberId,
@@ -453,21 +468,22 @@ impl Election {
         }
     }
 
-    /// The successor has received this node's resignation.
+    /// Records that the successor has acknowledged this node's resignation.
     pub(crate) fn successor_acknowledged(&mut self) {
         self.unacknowledged = None;
     }
 
-    /// An operator moves the VIP here from a machine outside the cluster, which removes the address
-    /// just after this node has added it.
+    /// Lets this node take the VIP from a machine outside the cluster, such as keepalived, although
+    /// that still answers probes. An operator has asked for it, and that machine removes the
+    /// address just after this node has added it.
     pub(crate) fn adopt(&mut self, situation: &Situation<'_>) {
         if let Backup(Some(vacancy)) | Claiming(vacancy, _) = &mut self.state {
             vacancy.adopt(situation.me);
         }
     }
 
-    /// The guard has read all replies, and then sent the probe that was requested at
-    /// `requested_at`.
+    /// Counts a probe as sent. The guard has read all earlier replies, and has then sent the probe
+    /// that was ordered at `requested_at`.
     pub(crate) fn probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
         if let Claiming(vacancy, attempt) = &mut self.state
             && attempt.probe == Probe::RequestedAt(requested_at)
@@ -476,15 +492,16 @@ impl Election {
         }
     }
 
-    /// Another machine has answered a probe, or has announced the address. `by_ip`: it has answered
-    /// an ICMP echo request, too.
+    /// Records that another machine has answered a probe, or has announced the address. `by_ip` is
+    /// true if it has answered an ICMP echo request, too.
     pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
         if let Claiming(vacancy, _) = &mut self.state {
             vacancy.record_reply(mac, by_ip, situation);
         }
     }
 
-    /// Another machine has probed the address itself. Returns whether this node waits for it (R17).
+    /// Records that another machine has probed the address, and so is about to take it. Returns
+    /// whether this node lets that machine go first (R17 of `PROTOCOL.md`).
     pub(crate) fn address_probed_by(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
         let Claiming(vacancy, _) = &mut self.state else {
             return false;
@@ -503,8 +520,9 @@ impl Election {
         self.deadline
     }
 
-    /// Whether only news or the deadline can change the state. The rules for vacancies and
-    /// conflicts also depend on the ages in advertisements.
+    /// Whether only an input or the deadline can change the state, so that rounds may skip this
+    /// VIP. That is not so during a vacancy or a conflict, whose rules also depend on the passing
+    /// of time.
     pub(crate) fn is_stable(&self, situation: &Situation<'_>) -> bool {
         let mut other_holders = situation.members.holders(situation.vip);
         match self.state {
@@ -528,9 +546,11 @@ impl Election {
         }
     }
 
-    /// The state for an advertisement: `Active` only while the kernel answers. After an expired
-    /// hold the node is no candidate until it has resigned: that resignation would make a holder
-    /// take back the VIP that it has just handed to this node.
+    /// The state to advertise. It is `Active` only while the kernel answers for the address.
+    ///
+    /// After its hold has expired, the node advertises `Initialize` until it has resigned.
+    /// Otherwise another holder could hand the VIP to it, then receive the late resignation, and
+    /// take the VIP back.
     pub(crate) fn advertised_state(&self, now: Time) -> VipState {
         match self.state {
             Holding { until, .. } if now >= until => VipState::Initialize,
@@ -542,7 +562,8 @@ impl Election {
         }
     }
 
-    /// The holder: this node, or the last one that was seen, until it resigns or counts as dead.
+    /// The VIP's holder: this node, or else the last one that was seen, until that resigns or
+    /// counts as dead.
     pub(crate) fn holder(&self, situation: &Situation<'_>) -> Option<MemberId> {
         if self.public_state() == VipState::Active {
             return Some(situation.me);
@@ -569,7 +590,8 @@ impl Election {
             .map_or(Duration::ZERO, |(since, _)| now.since(since))
     }
 
-    /// Whether this node advertises a claim.
+    /// Whether this node advertises a claim: it is acquiring the VIP, and no other machine answers
+    /// its probes.
     pub(crate) fn claims(&self) -> bool {
         self.is_attempting() && !self.is_address_answered()
     }
@@ -579,7 +601,8 @@ impl Election {
         matches!(self.state, Claiming(..) | Acquiring { .. })
     }
 
-    /// The time of the claim that this node probes for. Each new one has to be advertised at once.
+    /// When this node made its current claim; `None` unless it claims and still probes. A change of
+    /// this time has to be advertised at once.
     pub(crate) fn claimed_at(&self) -> Option<Time> {
         if let Claiming(_, attempt) = self.state {
             self.claims().then_some(attempt.claimed_at)
@@ -588,7 +611,7 @@ impl Election {
         }
     }
 
-    /// Whether the guard has an order for a hold that it has not answered.
+    /// Whether this node has ordered a hold, and waits for the guard's confirmation.
     pub(crate) fn is_acquiring(&self) -> bool {
         matches!(self.state, Acquiring { .. })
     }
@@ -598,12 +621,12 @@ impl Election {
         matches!(&self.state, Claiming(vacancy, _) if vacancy.is_answered())
     }
 
-    /// Whether the guard has no order to add or remove the addresses that it has not answered.
+    /// Whether no order to add or remove the addresses waits for the guard's confirmation.
     pub(crate) fn is_at_rest(&self) -> bool {
         !matches!(self.state, Acquiring { .. } | Releasing { .. })
     }
 
-    /// What this node needs a majority's grants for.
+    /// Whether this node needs the votes of a majority for the VIP now, and for what.
     pub(crate) fn intent(&self) -> Intent {
         match &self.state {
             Acquiring { .. } | Holding { .. } | Releasing { .. } => Intent::Hold,
@@ -612,7 +635,7 @@ impl Election {
         }
     }
 
-    /// The state for a new daemon, right after the hold was renewed.
+    /// The state for the new daemon of an upgrade. Call this right after the hold was renewed.
     pub(crate) fn save(&self, situation: &Situation<'_>) -> SavedElection {
         SavedElection {
             term: self.term,

@@ -1,16 +1,16 @@
-//! The one order of nodes.
+//! The rank, by which all nodes order the candidates for a VIP.
 
 use std::net::IpAddr;
 
 use crate::members::{Advertising, Members};
 use crate::model::{Time, VipAdvertisement, VipId};
 
-/// What decides between two nodes, in this order. Each node advertises its own rank, so all nodes
-/// have the same order.
+/// The rank of a candidate for a VIP. Ranks are compared field by field, and the higher one wins.
+/// Each node advertises its own rank, so all nodes have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     pub(crate) is_pinned: bool,
-    /// No node is known to serve clients better.
+    /// The node hasn't failed the path checks, and no other node is known to serve clients better.
     pub(crate) is_fit: bool,
     pub(crate) effective_priority: u8,
     pub(crate) position: u16,
@@ -34,7 +34,8 @@ impl Rank {
         }
     }
 
-    /// Whether only the tie-breakers separate two nodes. The policy moves no VIP for those.
+    /// Whether two ranks differ only in the tie-breakers, position and address. The policy doesn't
+    /// move a VIP for those.
     pub(super) fn ties_with(self, other: Self) -> bool {
         let merit = |rank: Self| (rank.is_pinned, rank.is_fit, rank.effective_priority);
         merit(self) == merit(other)

@@ -5,9 +5,11 @@ use std::time::Duration;
 use crate::members::Members;
 use crate::model::{MemberId, Resignation, Time};
 
-/// Time from the first attempt to the second. It doubles with each further attempt.
+/// The time from the first sending of a resignation to the second. It doubles with each further
+/// attempt.
 const FIRST_RETRY: Duration = Duration::from_millis(10);
-/// Ten attempts take ten seconds. By then the advertisements have shown the same.
+/// A resignation is sent at most this often. By the last attempt, after about five seconds, the
+/// advertisements have shown that the hold has ended.
 const MAX_ATTEMPTS: u32 = 10;
 /// The number of messages that are kept: enough for 500 VIPs and 32 members. The oldest ones are
 /// dropped first.
@@ -17,7 +19,7 @@ const CAPACITY: usize = 16_384;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outbox {
     messages: Vec<Pending>,
-    /// The number of the last resignation.
+    /// The id of the last resignation that this node has sent.
     pub(crate) last_id: u32,
 }
 
@@ -30,11 +32,12 @@ struct Pending {
 }
 
 impl Outbox {
-    /// Numbers a resignation and sends it to all members, also to silent ones: a holder that
-    /// receives nothing can still have their votes (R11).
+    /// Gives a resignation its id, and queues it for all members. That includes silent ones: a
+    /// holder that receives nothing can still have their votes (R11 of `PROTOCOL.md`).
     pub(crate) fn broadcast(&mut self, resignation: Resignation, members: &Members) {
         self.last_id = self.last_id.wrapping_add(1);
-        // A resignation also ends all earlier terms.
+        // A resignation also ends all earlier terms, so it replaces the queued ones for the same
+        // VIP.
         self.messages
             .retain(|message| message.resignation.vip != resignation.vip);
         let numbered = Resignation {

@@ -13,7 +13,8 @@ use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 /// The cluster at one moment, as the election of one VIP sees it.
 #[derive(Clone)]
 pub(crate) struct Situation<'a> {
-    /// In a decision, all messages that had arrived by this time are read (R1).
+    /// The time of the decision. All messages that had arrived by then have been read (R1 of
+    /// `PROTOCOL.md`).
     pub(crate) now: Time,
     pub(crate) vip: VipId,
     /// The addresses that a hold covers.
@@ -31,12 +32,13 @@ pub(crate) struct Situation<'a> {
     pub(crate) lost_majority_at: Time,
 }
 
-/// This node as a candidate.
+/// What the election needs to know about this node as a candidate. The policy provides it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Own {
     /// Why this node isn't eligible; `None` if it is.
     pub(crate) obstacle: Option<Cause>,
-    /// False while this node has no guard, or leaves a vacant VIP to a better node.
+    /// False while this node has no running guard, or leaves a vacant VIP to a better node that is
+    /// still starting.
     pub(crate) wants_vip: bool,
     pub(crate) rank: Rank,
     pub(crate) preempts: bool,
@@ -49,17 +51,19 @@ impl Situation<'_> {
         holder(self.members, self.vip, self.now).map(|(id, ..)| id)
     }
 
-    /// Until when another node counts as the holder, if a member reports that it receives one (R5).
+    /// Until when a holder counts as alive because another member reports that it receives one (R5
+    /// of `PROTOCOL.md`). `None` if there is no such report now.
     pub(super) fn holder_reported_until(&self) -> Option<Time> {
         self.members
             .holder_reported_until(self.vip, self.me)
             .filter(|at| self.now < *at)
     }
 
-    /// Until when the claims of the members with such ranks are respected, if there are any (R6).
+    /// When the last claim expires, of the members whose rank `counts` accepts. `None` if none of
+    /// them has a valid claim (R6 of `PROTOCOL.md`).
     ///
-    /// The state of the member doesn't matter. Its guard can still have the order, although its
-    /// daemon is dead.
+    /// The claim of a dead member counts, too, because its guard can still have the order to add
+    /// the address.
     pub(super) fn claimed_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
         let claims = self
             .members
@@ -71,20 +75,21 @@ impl Situation<'_> {
         ends.max().filter(|until| self.now < *until)
     }
 
-    /// Until when this node waits for the claims of the members with such ranks (R6).
+    /// Until when this node waits for the claims of the members whose rank `counts` accepts (R6 of
+    /// `PROTOCOL.md`).
     ///
-    /// The votes of a majority outweigh all claims. The sender of a claim may never receive this
-    /// node, and would then never withdraw.
+    /// A node that has the votes of a majority doesn't wait. The sender of a claim may never
+    /// receive this node, and would then never withdraw.
     pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
         self.claimed_until(counts)
             .filter(|_| self.granted_until() <= Some(self.now))
     }
 
-    /// Whether this node gives a claiming member no vote, because a node of higher rank claims the
-    /// VIP, too (R12). `claims`: this node has a claim itself.
+    /// Whether this node refuses a claiming member its vote, because a node of higher rank claims
+    /// the VIP, too (R12 of `PROTOCOL.md`). `claims` is true if this node has a claim itself.
     ///
-    /// Two candidates that don't receive each other can each have half of the votes. The votes for
-    /// the lower rank then expire, and go to the higher one.
+    /// This ends a split vote. Two candidates that don't receive each other can each have half of
+    /// the votes. The votes for the lower rank then expire, and go to the higher one.
     pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
         let mut all = self.members.advertising(self.vip);
         all.find(|(id, ..)| *id == member).is_some_and(|other| {
@@ -97,10 +102,12 @@ impl Situation<'_> {
         timing::claim_time(self.vips)
     }
 
-    /// Whether this node wants the VIP, and could get the votes for it (R15).
+    /// Whether this node wants the VIP, and exchanges advertisements with enough voters for a
+    /// majority, if it needs one (R15 of `PROTOCOL.md`).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
         // A holder that receives nothing can lose its majority before the members count as dead.
+        // Their old advertisements would let it claim again, so only later ones count.
         let since = self.lost_majority_at;
         let has_majority = |quorum: &Quorum| {
             let own = quorum.voters();
@@ -128,7 +135,8 @@ impl Situation<'_> {
         is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
     }
 
-    /// Whether a node of higher rank waits for the address to stop answering (R4).
+    /// Whether a node of higher rank is ready to take the VIP, and only waits for another machine
+    /// to stop answering its probes (R4 of `PROTOCOL.md`).
     pub(super) fn is_better_node_probing(&self) -> bool {
         let mut others = self.members.candidates(self.vip, self.now);
         others.any(|other @ (_, member, vip)| {
@@ -136,8 +144,8 @@ impl Situation<'_> {
         })
     }
 
-    /// The number of candidates whose slots come before that of this node (R2), without the
-    /// successor.
+    /// The number of candidates with a higher rank than this node, which may claim the VIP before
+    /// it (R2 of `PROTOCOL.md`). The `successor` isn't counted.
     pub(super) fn count_better_candidates(&self, successor: Option<MemberId>) -> u32 {
         let candidates = self
             .members
@@ -154,14 +162,16 @@ impl Situation<'_> {
             .map(|quorum| quorum.granted_until(&self.addresses))
     }
 
-    /// The end of a hold that is ordered or renewed now (R8, R13).
+    /// When a hold that is ordered or renewed now ends: after the hold time, or earlier with the
+    /// grants of the majority (R8 and R13 of `PROTOCOL.md`).
     pub(crate) fn hold_end(&self) -> Time {
         let until = self.now + self.timing.hold();
         self.granted_until()
             .map_or(until, |granted| until.min(granted))
     }
 
-    /// When and why a holder has to release the VIP, although its guard would keep the addresses.
+    /// When and why a holder has to release the VIP even if its guard would keep the addresses: the
+    /// fence closes, or the grants are about to expire.
     pub(super) fn limit_of_hold(&self) -> (Time, Cause) {
         match self.granted_until() {
             Some(until) => (
@@ -172,11 +182,11 @@ impl Situation<'_> {
         }
     }
 
-    /// The other holder to which this node yields (R9). This node's own hold has begun at `since`,
-    /// and has this `term`.
+    /// In a split brain, the other holder to which this node yields (R9 of `PROTOCOL.md`). This
+    /// node's own hold has begun at `since`, and has this `term`.
     ///
-    /// A silent holder counts if it has advertised during this hold. Two holders that pause in turn
-    /// are never alive together.
+    /// A holder that is suspect counts if it has advertised during this hold. Otherwise two holders
+    /// that pause in turn would never notice each other.
     pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
         let others = others.filter(|(_, member, _)| {
@@ -194,8 +204,9 @@ impl Situation<'_> {
         since: Time,
         term: u32,
     ) -> bool {
-        // With a majority, a second holder is one whose clock has stood still (A3). Its votes have
-        // gone to the newer hold, and the age of its own hold is too low.
+        // With a majority, there can be a second holder only if one's clock has stood still, as in
+        // a paused virtual machine (A3 of `PROTOCOL.md`). The ages of the holds are wrong then. The
+        // hold with the higher term has the votes, and stays.
         if self.quorum.is_some() && vip.term != term {
             return vip.term > term;
         }

@@ -12,39 +12,42 @@ use crate::guard::ProbeTarget;
 use crate::model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
 use crate::model::{ADDRESS_OWNER, Cause, Mac, MemberId, Phases, ProbeMethod, Time, VipState};
 
-/// The probes that safety needs (R4). The guard sends the third one after it has read the replies
-/// to the other two.
+/// The number of probes that every takeover needs, even after a resignation (R4 of `PROTOCOL.md`).
+/// The guard sends the third one after it has read the replies to the other two.
 const LAST_PROBES: u32 = 3;
-/// The probes for a silent holder. The further ones make it unlikely that all probes to a working
-/// holder are lost.
+/// The number of unanswered probes before a takeover from a silent holder. With that many, it is
+/// unlikely that all probes to a working holder are lost.
 const PROBES: u32 = 11;
-/// Each of these steps of the measured packet loss, per mille, adds a probe. At 20 % loss, 21
-/// probes all fail in one of 10^9 cases.
+/// One more probe is needed for each 20 per mille of measured packet loss. At 20 % loss, 21 probes
+/// all fail in one of 10^9 cases.
 const LOSS_PER_PROBE: u32 = 20;
 
-/// The time from the loss of a holder to the next order or claim of any node.
+/// This node's record of a VIP without a holder. It lasts from the loss of the holder until this
+/// node orders a hold, or another node claims the VIP.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Vacancy {
-    /// `Vacant` if no last holder is known.
+    /// Why the VIP has no holder. `Vacant` if no last holder is known.
     pub(super) cause: Cause,
     last_holder: Option<MemberId>,
     successor: Option<MemberId>,
     began_at: Time,
-    /// How long the last holder had been silent by then.
+    /// How long the last holder had been silent when the vacancy began.
     silent_for: Duration,
-    /// When the first slot begins.
+    /// When the best candidate may claim the VIP. The others follow in later slots.
     slots_from: Time,
     probes_left: u32,
-    /// The machine whose reply has last started the count again.
+    /// The machine whose reply has last restarted the count of unanswered probes.
     responder: Option<Mac>,
     /// A reply has arrived since the last probe was confirmed.
     has_new_reply: bool,
-    /// Since when the count starts again without an ICMP echo reply.
+    /// Since when ARP or ND packets have restarted the count of probes without an ICMP echo reply
+    /// that proves the address to be in use.
     unproven_since: Option<Time>,
 }
 
 impl Vacancy {
-    /// No holder advertises the VIP. `last_holder` is the one that this node has last seen.
+    /// The vacancy of a VIP that no holder advertises. `last_holder` is the holder that this node
+    /// has last seen.
     pub(super) fn after_silence(last_holder: Option<MemberId>, situation: &Situation<'_>) -> Self {
         let silent = situation
             .members
@@ -83,7 +86,8 @@ impl Vacancy {
         vacancy
     }
 
-    /// A machine outside the cluster counts as a holder that has resigned to this node.
+    /// Treats the machine outside the cluster that has the address as a holder that has resigned,
+    /// and has named this node as its successor.
     pub(super) fn adopt(&mut self, me: MemberId) {
         self.cause = Cause::Moved;
         self.successor = Some(me);
@@ -94,12 +98,12 @@ impl Vacancy {
         matches!(self.cause, Cause::Resignation | Cause::Moved)
     }
 
-    /// Whether the last holder has named this node as its successor.
+    /// Whether the last holder has named `node` as its successor.
     pub(super) fn is_left_to(&self, node: MemberId) -> bool {
         self.successor == Some(node)
     }
 
-    /// The number of nodes that claim before this one.
+    /// The number of nodes that may claim the VIP before this one.
     fn place(&self, situation: &Situation<'_>) -> u32 {
         if self.is_left_to(situation.me) {
             return 0;
@@ -108,8 +112,9 @@ impl Vacancy {
             + u32::from(self.awaits_successor(situation))
     }
 
-    /// Whether another node is the successor, and has not advertised that it isn't eligible. A node
-    /// that names itself is eligible.
+    /// Whether this node leaves the VIP to another node that the last holder has named as its
+    /// successor. It doesn't if that node advertises that it isn't eligible, unless the last holder
+    /// has named itself.
     fn awaits_successor(&self, situation: &Situation<'_>) -> bool {
         self.successor
             .filter(|id| *id != situation.me)
@@ -122,16 +127,19 @@ impl Vacancy {
             })
     }
 
-    /// This node can't claim now. When it can again, the better candidates get their slots first.
+    /// Restarts the order of the slots, because this node can't claim now. When it can again, it
+    /// first leaves the better candidates their turns.
     pub(super) fn postpone(&mut self, now: Time) {
         self.slots_from = self.slots_from.max(now);
     }
 
-    /// From when on no node can have the address, or an order for it, that the probes would miss
-    /// (R3, R18). `knows_holder`: this daemon has seen a holder at some time.
+    /// The earliest time at which this node may claim the VIP. Before it, another node could have
+    /// the address, or an order to add it, without the probes noticing (R3 and R18 of
+    /// `PROTOCOL.md`). `knows_holder` is true if this daemon has seen a holder at some time.
     pub(super) fn free_at(&self, knows_holder: bool, situation: &Situation<'_>) -> Time {
-        // The advertisement of a holder can be older than its pause, in which a node that this
-        // daemon doesn't know has claimed the VIP.
+        // A new daemon has missed earlier claims, so it waits after its start. Having seen a holder
+        // isn't enough to skip that wait: the holder may have paused since its advertisement, and a
+        // node that this daemon doesn't know yet may have claimed the VIP.
         let knows_all = knows_holder && !situation.members.has_unseen_node(situation.me);
         let started_at = (!knows_all).then_some(situation.started_at);
         let ends = match situation.own.probe_method {
@@ -139,7 +147,8 @@ impl Vacancy {
             ProbeMethod::Timeout => {
                 let silent_since =
                     started_at.max((!self.follows_resignation()).then_some(self.began_at));
-                // R6 decides about a claim until it expires.
+                // Wait out the stale time of a silent member that held the VIP, or whose claim has
+                // expired. While a claim is valid, R6 of `PROTOCOL.md` applies instead.
                 let claims_expired = situation.claimed_until(|_| true).is_none();
                 let members = situation.members.advertising(situation.vip);
                 let members = members.filter(|(.., vip)| {
@@ -159,8 +168,9 @@ impl Vacancy {
         ends.unwrap_or(Time::ZERO)
     }
 
-    /// When this node claims (R2). Each slot has twice as many candidates as the one before, so
-    /// many dead ones cost few slots. Within a slot they begin in their order.
+    /// When this node may claim the vacant VIP (R2 of `PROTOCOL.md`). Candidates claim in slots, by
+    /// their rank. Each slot has twice as many candidates as the one before, so many dead ones cost
+    /// few slots. Within a slot they begin in their order.
     pub(super) fn slot_begins_at(&self, free_at: Time, situation: &Situation<'_>) -> Time {
         let for_successor = if self.awaits_successor(situation) {
             situation.claim_time() / 2
@@ -189,19 +199,22 @@ impl Vacancy {
         self.probes_left == 0
     }
 
-    /// Whether a machine has answered, and the count has not come near its end since.
+    /// Whether another machine has answered a probe, and too few probes have stayed unanswered
+    /// since to assume that it has stopped.
     pub(super) fn is_answered(&self) -> bool {
         self.responder.is_some() && !self.needs_only_last_probes()
     }
 
-    /// The silent holder, if a query goes with the next probe. Queries to a daemon whose kernel
-    /// answers would only fill its socket.
+    /// The silent holder to ask for an advertisement along with the next probe. `None` after a
+    /// resignation, and while its kernel answers: then its daemon hangs, and queries would only
+    /// fill its socket.
     pub(super) fn member_to_query(&self) -> Option<MemberId> {
         self.last_holder
             .filter(|_| !self.follows_resignation() && !self.has_new_reply)
     }
 
-    /// Where the next probe goes.
+    /// The destination of the next probe: the machine that has last answered, or else the silent
+    /// holder. The last probes are broadcasts.
     pub(super) fn target(&self, situation: &Situation<'_>) -> ProbeTarget {
         let mac = self.responder.or_else(|| {
             self.mac_of_last_holder(situation)
@@ -213,7 +226,8 @@ impl Vacancy {
         }
     }
 
-    /// `None` also if the last holder has been silent for so long that it is no member any more.
+    /// The last holder's MAC address. `None` if no holder is known, or if it has been silent for so
+    /// long that it is no member any more.
     fn mac_of_last_holder(&self, situation: &Situation<'_>) -> Option<Mac> {
         Some(
             situation
@@ -223,7 +237,7 @@ impl Vacancy {
         )
     }
 
-    /// Counts a probe that has left. Returns when the next one is due.
+    /// Counts a probe as sent. Returns when the next one is due.
     pub(super) fn count_probe(&mut self, situation: &Situation<'_>) -> Time {
         self.probes_left = self.probes_left.saturating_sub(1);
         let is_answered = std::mem::take(&mut self.has_new_reply);
@@ -235,7 +249,8 @@ impl Vacancy {
             }
     }
 
-    /// Starts the count again, unless the reply says nothing about the VIP's holder (R16).
+    /// Handles an ARP or ND reply for the address. It restarts the count of unanswered probes,
+    /// unless it may be forged or says nothing about the VIP's holder (R16 of `PROTOCOL.md`).
     pub(super) fn record_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
         let sender = situation
             .members
@@ -244,7 +259,8 @@ impl Vacancy {
         let counts = match sender {
             None => !self.follows_resignation() && self.mac_of_last_holder(situation).is_none(),
             Some((.., vip)) if vip.claims || vip.state == VipState::Active => true,
-            // An address owner always answers.
+            // After a resignation, ignore the node that has resigned, and an address owner, which
+            // always answers for its own address.
             Some((id, _, vip)) => {
                 !self.follows_resignation()
                     || Some(id) != self.last_holder && vip.effective_priority != ADDRESS_OWNER
@@ -256,8 +272,9 @@ impl Vacancy {
         }
     }
 
-    /// Starts the count again if the sender of a probe goes first (R17). Between members that
-    /// exchange messages the claims decide, and with a majority the votes.
+    /// Handles another machine's probe for the address. The lower MAC address goes first, so a
+    /// probe from one restarts this node's count (R17 of `PROTOCOL.md`). Returns whether it has.
+    /// The rule isn't needed with a majority, or between members that exchange claims.
     pub(super) fn record_foreign_probe(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
         mac < situation.own.mac
             && !self.follows_resignation()
@@ -268,9 +285,10 @@ impl Vacancy {
             && self.restart(false, situation)
     }
 
-    /// A dead node's kernel answers until the address lifetime ends. A machine that objects for
-    /// longer has to prove by an ICMP echo reply that it uses the address. Returns whether the
-    /// objection counts.
+    /// Restarts the count of unanswered probes after another machine's ARP or ND packet, and
+    /// returns whether it has. A dead node's kernel answers only until the address's lifetime ends.
+    /// A machine that answers for longer may be forging, so it counts only if it answers ICMP, too
+    /// (`by_ip`).
     fn restart(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
         let since = self
             .unproven_since

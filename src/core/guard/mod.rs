@@ -25,44 +25,46 @@ pub use self::protocol::{
 pub use self::ring::{Ring, Shares};
 pub use self::vip::{GuardedVip, count_recent};
 
-/// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.
+/// When the daemon has died, the guard resigns in its name. It repeats the resignations after these
+/// pauses, in case a datagram is lost.
 const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(8)];
-/// How long a guard that ends keeps the rules after a VIP has left. By then the ring goes past this
-/// node.
+/// How long a guard that exits keeps the ring's firewall rules after a VIP has left this node.
+/// Other nodes pass packets of the VIP to this node until they have taken it out of their ring.
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
-/// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
+/// The most addresses that one action probes or pings. Hundreds of packets take long, and the guard
+/// can send its heartbeat only between two actions.
 const ADDRESSES_PER_ACTION: usize = 100;
-/// The guard reads the replies before it has probed this many addresses. The socket has room for
-/// about 250, and a probe can have several.
+/// The guard reads the replies to its probes before it has probed this many addresses. The socket
+/// has room for about 250 replies, and one probe can get several.
 const ADDRESSES_PER_READ: usize = 16;
-/// The last probes for a silent holder are broadcasts, and each also goes so often to the suspected
-/// holder. If 40 % of the packets are lost in each direction, all 40 probes stay unanswered in one
-/// of fifty million cases.
+/// The last probes before a takeover from a silent holder are broadcasts. Each is also sent this
+/// many times by unicast to that holder. If 40 % of the packets are lost in each direction, all 40
+/// probes stay unanswered in one of fifty million cases.
 const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
 /// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The orders of one packet have arrived.
+    /// The daemon's orders from one packet have arrived.
     Orders(Vec<(VipId, VipOrder)>),
     /// The daemon has closed the channel, or has died.
     DaemonEnded,
-    /// All orders and packets are read, so the guard can do what is due.
+    /// The guard has read all orders and packets, and can now do the work whose time has come.
     Deadline,
-    /// The kernel has finished the last action, and has refused it for these VIPs.
+    /// The kernel has finished the last action. The list has the VIPs for which it failed.
     Finished(Vec<usize>),
-    /// The kernel has finished [`Action::Renew`], and has refused it for these VIPs.
+    /// The kernel has finished [`Action::Renew`]. The list has the VIPs for which it failed.
     Renewed(Vec<usize>),
     /// The kernel refuses the rules for draining VIPs.
     MoveRulesRefused,
     /// A check has found the fence of a VIP open (true) or closed.
     FenceChecked(usize, bool),
-    /// The guard before this one has left a VIP on the loopback interface.
+    /// The previous guard process has left a draining VIP on the loopback interface.
     WasDraining(usize),
     /// The interface of a VIP lacks one of its addresses.
     AddressMissing(usize),
-    /// The neighbours have to learn of a VIP again: its interface has another link-layer address,
-    /// or has more of its addresses.
+    /// A VIP has to be announced again: its interface has another MAC address, or can now have more
+    /// of the VIP's addresses.
     InterfaceChanged(usize),
     /// Another machine has announced a VIP, or has answered a probe.
     Claimed(usize, Mac),
@@ -76,10 +78,10 @@ pub enum Event {
 /// `Renew`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Adds a report to those for the daemon. The process sends them before it waits, and when no
+    /// Queues a report for the daemon. The process sends the queue before it waits, and when no
     /// action is left.
     Report(Report),
-    /// Sends the reports at once.
+    /// Sends the queued reports to the daemon at once.
     SendReports,
     /// Reports the state of all interfaces to the daemon.
     ReportInterfaces,
@@ -87,19 +89,20 @@ pub enum Action {
     /// have them.
     ReadInterfaces,
 
-    /// Removes what an earlier guard has left: these VIPs from their interfaces, and those that
-    /// don't drain from the loopback interface. The process ends if the kernel refuses that.
-    /// [`Event::AddressMissing`] follows for inherited holds without addresses.
+    /// Removes the stale addresses of an earlier guard: these VIPs from their interfaces, and all
+    /// VIPs that don't drain from the loopback interface. The process exits if the kernel refuses
+    /// that. [`Event::AddressMissing`] follows for each inherited hold whose addresses are gone.
     RemoveLeftovers(Vec<usize>),
-    /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface.
+    /// Adds the addresses of VIPs to their interfaces, or to the loopback interface if they drain.
     /// [`Event::Finished`] follows.
     AddAddresses(Vec<usize>),
     /// Removes VIPs from their interfaces. [`Event::Finished`] follows.
     RemoveAddresses(Vec<usize>),
     /// Removes VIPs from the loopback interface. [`Event::Finished`] follows.
     RemoveFromLoopback(Vec<usize>),
-    /// Starts to renew the rules for draining VIPs, and the fence and leases of these VIPs.
-    /// [`Event::Renewed`] follows if there are any, and [`Event::FenceChecked`] for each held one.
+    /// Starts to renew the firewall rules for draining VIPs, and the fence and address lifetimes of
+    /// these VIPs. Unless the list is empty, [`Event::Renewed`] follows, and
+    /// [`Event::FenceChecked`] for each held VIP.
     Renew(Vec<usize>),
     /// Waits for [`Event::Renewed`].
     AwaitRenewal,
@@ -111,24 +114,25 @@ pub enum Action {
 
     /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
     InstallFence,
-    /// Puts the fence around VIPs, and opens it for [`GuardedVip::fence_open_for`].
+    /// Adds VIPs to the fence, and lets their packets pass for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<usize>),
     /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again.
-    /// It must not close earlier than without this action: the guard may not have read yet that
-    /// later beacons have left.
+    /// This must never shorten the time: beacons extend it too, and the guard may not know of the
+    /// latest ones.
     ExtendFence(Vec<usize>),
     /// Lets the kernel drop all packets from and to VIPs.
     CloseFence(Vec<usize>),
     /// Removes the fence around VIPs whose addresses are gone.
     RemoveFence(Vec<usize>),
-    /// Removes the whole fence for good; with a VIP if the reason is that no beacons leave its
+    /// Removes the whole fence for good. A VIP is given if the reason is that no beacons leave its
     /// interface.
     UninstallFence(Option<usize>),
 
-    /// Announces VIPs, and reports [`VipReport::Announced`] for each. True marks the first
-    /// announcement of a hold.
+    /// Announces VIPs by gratuitous ARP or ND, and reports [`VipReport::Announced`] for each. The
+    /// flag is true for the first announcement of a hold.
     Announce(Vec<(usize, bool)>),
-    /// Reads the packets of other machines, which become events.
+    /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard as
+    /// events.
     ReadAnswers,
     /// Sends ICMP echo requests to a range of a VIP's addresses.
     Ping(usize, Range<usize>),
@@ -142,16 +146,17 @@ pub enum Action {
     Exit,
 }
 
-/// A planned piece of work.
+/// A piece of work that the guard has planned. It becomes actions only when its turn comes, with
+/// the state and the time of that moment.
 #[derive(Debug, Clone)]
 enum Step {
     Act(Action),
-    /// With the time in the order, which the report repeats.
+    /// Probes a VIP. The time comes from the daemon's order, and the report repeats it.
     Probe(usize, ProbeTarget, Time),
     ReportProbed(usize, Time),
     Announce,
     Renew,
-    /// The kernel has added the addresses of inherited holds.
+    /// Continues or ends the inherited holds, after the kernel has added their addresses.
     Inherited(Vec<usize>),
     Start(Vec<NewHold>),
     OpenFence(Vec<usize>),
@@ -164,7 +169,7 @@ enum Step {
     },
     Confirm(Vec<usize>),
     ReportRefused(Vec<usize>),
-    /// With each VIP: whether its open connections continue.
+    /// Releases VIPs. The flag is true if the VIP drains, so that its open connections continue.
     Release(BTreeMap<usize, bool>),
     AddToLoopback(Vec<usize>),
     /// Puts released VIPs on the loopback interface, without a ring.
@@ -176,7 +181,8 @@ enum Step {
     RemovedFromLoopback,
     EndOverdueHolds,
     Remove(Vec<usize>, Reason),
-    /// With each VIP: the term of its hold.
+    /// Reports VIPs after their addresses were removed. Each comes with the term of the hold that
+    /// has ended.
     Removed(Vec<(usize, Option<u32>)>, Reason),
     Exit,
 }
@@ -193,11 +199,12 @@ struct NewHold {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
     Released,
-    /// Another program has removed an address. The daemon decides which node acquires the VIP.
+    /// Another program has removed one of the VIP's addresses. The guard doesn't resign: the daemon
+    /// decides which node acquires the VIP.
     Removed,
     /// The kernel has refused an address of a new hold.
     Refused,
-    /// A hold of the guard before this one can't continue.
+    /// A hold that was inherited from the previous guard can't continue.
     NotInherited,
     /// The daemon hangs, or the fence blocks the VIP. The guard resigns, so that a peer takes over.
     Abandoned,
@@ -210,12 +217,12 @@ pub struct Guard {
     timing: Timing,
     vips: Vec<GuardedVip>,
     positions: BTreeMap<VipId, usize>,
-    /// What is decided. It comes before all steps.
+    /// Actions that are decided already. They are carried out before the next step is taken.
     actions: VecDeque<Action>,
     steps: VecDeque<Step>,
-    /// The result of the last action, for the next step.
+    /// The VIPs for which the kernel has refused the last action. The next step reads them.
     refused: Vec<usize>,
-    /// Since when the guard works without a heartbeat; `None` while it is idle.
+    /// When the guard began to work or last sent a heartbeat; `None` while it is idle.
     busy_since: Option<Time>,
     renewal_due: Time,
     /// The renewal that the kernel has not finished: when it began, and its VIPs.
@@ -223,8 +230,8 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// A guard that starts. It continues the inherited holds, and removes the addresses of all
-    /// other VIPs.
+    /// Creates a guard, which continues the inherited holds, and removes the addresses of all other
+    /// VIPs.
     pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
             timing,
@@ -261,7 +268,8 @@ impl Guard {
         &self.vips
     }
 
-    /// Handles an event. Orders and deadlines have to wait until no action is left.
+    /// Handles an event. Pass [`Event::Orders`] and [`Event::Deadline`] only when no action is
+    /// left.
     pub fn handle(&mut self, event: Event, now: Time) {
         match event {
             Event::Orders(orders) => self.handle_orders(orders, now),
@@ -272,7 +280,9 @@ impl Guard {
                 let held = self.all(|vip| vip.hold.is_some());
                 let moved = self.all(|vip| vip.hold.is_some() && !vip.config.is_owner);
                 let draining = self.all(|vip| vip.is_draining);
-                // The resignations come first. Then the addresses return hidden, for the resets.
+                // Resign first, so that another node takes over at once. Then add the addresses to
+                // the loopback interface, hidden from ARP, because a reset can be sent only from an
+                // address that the kernel has.
                 self.steps.extend([
                     Step::Remove(held, Reason::DaemonEnded),
                     Step::Hide(moved.clone()),
@@ -282,14 +292,14 @@ impl Guard {
                     Step::Exit,
                 ]);
             }
-            // A hold that has ended is neither renewed nor announced.
+            // Overdue holds end first, so that they are neither renewed nor announced.
             Event::Deadline => {
                 self.steps
                     .extend([Step::EndOverdueHolds, Step::Renew, Step::Announce]);
             }
             Event::Finished(refused) => self.refused = refused,
             Event::Renewed(refused) => {
-                // A hold whose lease is not renewed ends on its own.
+                // A refused renewal needs no action: the hold ends with its old lease.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
                 for vip in without(&vips, &refused) {
                     let hold = self.vips[vip].hold.as_mut();
@@ -317,8 +327,10 @@ impl Guard {
                     .as_mut()
                     .is_some_and(|hold| hold.is_blocked(is_open))
                 {
-                    // If it happens again, no beacons leave this node. That would be the same on
-                    // each node.
+                    // The fence is closed although the hold is renewed. The first time, give the
+                    // VIP up. If it happens again, something such as a firewall drops the beacons
+                    // that open the fence. All nodes would have that fault, so remove the fence
+                    // instead.
                     self.steps
                         .push_back(if self.vips[vip].is_blocked_too_often(now) {
                             Step::Act(Action::UninstallFence(Some(vip)))
@@ -382,15 +394,17 @@ impl Guard {
             .min()
     }
 
-    /// Renews holds at once. All releases are carried out together, and so are all new holds:
-    /// otherwise one of them could end while the guard is busy with the others.
+    /// Applies the daemon's orders. Renewals take effect at once. All releases become one step, and
+    /// so do all new holds: otherwise a hold could expire while the guard is busy with the other
+    /// VIPs.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
         let (mut released, mut new, mut extended) =
             (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         let mut probed_since_read = ADDRESSES_PER_READ;
         let mut has_new_ring = false;
         for (id, order) in orders {
-            // After a reload the daemon can have VIPs that only the next guard gets.
+            // After a reload the daemon can give orders for VIPs that only the next guard process
+            // knows.
             let Some(&at) = self.positions.get(&id) else {
                 continue;
             };
@@ -406,8 +420,9 @@ impl Guard {
                             if (opens_fence || hold.may_be_closed) && !extended.contains(&at) {
                                 extended.push(at);
                             }
-                            // After an old order the fence could close again before the next
-                            // beacon.
+                            // An inherited fence may have closed. An order that has waited for half
+                            // a hold opens it so briefly that it could close again before the next
+                            // beacon. So keep reopening it until a fresh order arrives.
                             hold.may_be_closed &= until.since(now) < self.timing.hold() / 2;
                             hold.renew(until, term);
                             self.actions
@@ -427,7 +442,7 @@ impl Guard {
                     new.retain(|new| new.vip != at);
                     released.insert(at, drain);
                 }
-                // The renewal adapts rules, routes and addresses.
+                // A changed ring makes the renewal due, which adapts rules, routes and addresses.
                 VipOrder::SetRing(ring) => {
                     let before = vip.ring();
                     vip.ring = ring;
@@ -443,8 +458,9 @@ impl Guard {
                     }
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
-                // `Probed` tells the daemon that it has got all replies that had arrived before its
-                // order.
+                // The report `Probed` promises the daemon that it has got all replies that arrived
+                // before its order. So read the replies before the first probe, and again before
+                // the socket can overflow.
                 VipOrder::Probe(target, requested_at) => {
                     probed_since_read += vip.config.addresses.len();
                     if probed_since_read >= ADDRESSES_PER_READ {
@@ -461,9 +477,9 @@ impl Guard {
             .extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
         self.steps
             .extend((!new.is_empty()).then_some(Step::Start(new)));
-        // After a conflict, the next announcement brings the clients of the other holder here.
-        // Without the ring's rules the kernel would reset their connections, and a renewal doesn't
-        // wait until the kernel has the rules.
+        // After a split brain, this node's next announcement brings the other holder's clients
+        // here. Without the ring's rules the kernel would reset their connections. So install the
+        // rules now: a renewal would do so, too, but doesn't wait for the kernel.
         self.steps
             .extend(has_new_ring.then_some(Step::Act(Action::UpdateMoveRules)));
     }
@@ -493,7 +509,8 @@ impl Guard {
 
             Step::Inherited(vips) => self.continue_inherited(&vips, now),
             Step::Start(new) => self.start(new, now),
-            // If a hold has ended meanwhile, another node may have the VIP.
+            // Skip the VIPs whose holds have expired since the step was planned: another node may
+            // have them by now.
             Step::OpenFence(vips) => self.act_for(self.held(&vips, now), Action::OpenFence),
             Step::ExtendFence(vips) => self.act_for(self.held(&vips, now), Action::ExtendFence),
             Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
@@ -572,9 +589,10 @@ impl Guard {
         let probes = ranges
             .clone()
             .map(|range| Step::Act(Action::Probe(vip, range, target)));
-        // A packet loss that has just begun is not measured yet, and a late daemon answers no
-        // query. So each probe to one machine is repeated, but less often if the guard is busy with
-        // many VIPs.
+        // The daemon chooses the number of probes by the measured packet loss, but a loss that has
+        // just begun isn't measured yet. And a holder whose daemon is late answers no query. So
+        // each probe for a known holder is repeated by unicast, less often if the guard has many
+        // VIPs.
         let repetitions = match target {
             ProbeTarget { mac: None, .. } => 0,
             ProbeTarget {
@@ -673,15 +691,16 @@ impl Guard {
             }
         }
         if !vips.is_empty() {
-            // The fence comes first. It silences the VIP if the guard stalls in one of the next
-            // steps.
+            // Open the fence before the addresses are added. It closes by itself, and so silences
+            // the VIP if the guard hangs in one of the next steps.
             self.then([Step::OpenFence(vips.clone()), Step::FenceOpened(vips)]);
         }
     }
 
     fn add_addresses(&mut self, vips: Vec<usize>) {
         let drained = self.stop_draining(&vips);
-        // The first packets of the old holder's connections come with those of new clients.
+        // Install the ring's rules before the addresses. Packets of the old holder's connections
+        // arrive as early as those of new clients, and have to be passed on.
         self.actions.push_back(Action::UpdateMoveRules);
         self.then([
             Step::AddAddresses(vips.clone()),
@@ -692,7 +711,8 @@ impl Guard {
     fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>) {
         let refused = std::mem::take(&mut self.refused);
         let added = without(vips, &refused);
-        // Steps are planned from the last to the first.
+        // `then` puts steps at the front of the queue, so the following groups run in reverse
+        // order.
         self.then([
             Step::Remove(refused, Reason::Refused),
             Step::EndOverdueHolds,
@@ -711,7 +731,8 @@ impl Guard {
             if vip.hold.is_some() || vip.is_draining {
                 vip.left_at = Some(now);
             }
-            // An address owner can't hide its own address.
+            // A draining VIP is hidden from ARP. That is impossible for an address owner, whose own
+            // address it is.
             if *drain && vip.config.is_owner {
                 self.report(*at, VipReport::NotDraining);
             } else {
@@ -731,8 +752,8 @@ impl Guard {
         ]);
     }
 
-    /// Makes VIPs ordinary ones, and returns those that were draining. Their addresses are still on
-    /// the loopback interface.
+    /// Clears the draining flag of these VIPs, and returns those that had it. Their addresses are
+    /// still on the loopback interface.
     fn stop_draining(&mut self, vips: &[usize]) -> Vec<usize> {
         vips.iter()
             .copied()
@@ -761,8 +782,9 @@ impl Guard {
             let term = vip.hold.take().map(|hold| hold.term);
             vip.ended_term = term.or(vip.ended_term);
             ended.push((*at, term));
-            // The route to the subnet goes with the address. A draining VIP still needs it, and
-            // IPv6 VIPs share it.
+            // The kernel removes the route to the subnet together with the address. A draining VIP
+            // still needs that route, and IPv6 VIPs share it. So make the renewal due, which
+            // restores it.
             if vip
                 .config
                 .subnets
@@ -772,8 +794,9 @@ impl Guard {
                 self.renewal_due = now;
             }
         }
-        // The fence closes at once, even if other programs lock the kernel's network configuration.
-        // Draining VIPs need no fence: no other machine learns that this one has them.
+        // Close the fence first. That works at once, while the removal of addresses can wait for
+        // the kernel's lock on the network configuration. Draining VIPs need no fence, because they
+        // are hidden from ARP.
         self.act_for(
             without(&vips, &self.all(|vip| vip.is_draining)),
             Action::CloseFence,
@@ -785,15 +808,16 @@ impl Guard {
         self.await_renewal();
     }
 
-    /// A renewal that the kernel has not finished would add removed addresses again.
+    /// Makes the planned steps wait for a running renewal. Otherwise that renewal could add
+    /// addresses again after they were removed.
     fn await_renewal(&mut self) {
         if self.renewal.is_some() {
             self.then([Step::Act(Action::AwaitRenewal)]);
         }
     }
 
-    /// Returns the VIPs that the kernel has refused to remove. It can keep them until their leases
-    /// end.
+    /// Returns the VIPs whose addresses the kernel has refused to remove, and notes that it can
+    /// keep them until their leases end.
     fn take_lingering(&mut self, now: Time) -> Vec<usize> {
         self.refused.iter().for_each(|vip| {
             self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease());
@@ -801,8 +825,9 @@ impl Guard {
         std::mem::take(&mut self.refused)
     }
 
-    /// Reports the VIPs that are gone. For the others there is no report and no resignation: no
-    /// peer may take them over yet.
+    /// Reports the VIPs whose addresses are gone, and resigns from them if the daemon can't. A VIP
+    /// that the kernel has refused to remove gets neither report nor resignation, because no peer
+    /// may take it over yet.
     fn finish_removal(&mut self, mut ended: Vec<(usize, Option<u32>)>, reason: Reason, now: Time) {
         let kept = self.take_lingering(now);
         if ended
@@ -812,14 +837,16 @@ impl Guard {
             self.actions.push_back(Action::UpdateMoveRules);
         }
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
-        // The loopback interface can still have an address from an earlier hold.
+        // Keep the fence of a VIP whose address may still be on the loopback interface, after an
+        // earlier removal has failed.
         let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_draining);
         self.act_for(
             without(&without(&all, &kept), &lingering),
             Action::RemoveFence,
         );
         let report = match reason {
-            // The state of the interface usually shows why, and when to try again.
+            // Read the interfaces first. Their state usually shows the daemon why the kernel has
+            // refused the address, and when to try again.
             Reason::Refused => {
                 return self.then([Step::Act(Action::ReadInterfaces), Step::ReportRefused(all)]);
             }
@@ -851,8 +878,8 @@ impl Guard {
         }
     }
 
-    /// Removes the fence unless it still silences an address, and the rules for draining when no
-    /// more copies arrive.
+    /// Plans the end of the process. It removes the fence, unless that still silences an address.
+    /// It removes the rules for draining VIPs when other nodes have stopped passing packets here.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
             self.actions.push_back(Action::UninstallFence(None));
@@ -867,7 +894,7 @@ impl Guard {
         self.actions.extend([Action::UpdateMoveRules, Action::Exit]);
     }
 
-    /// Plans steps before all that are planned already.
+    /// Puts steps at the front of the queue, in the given order.
     fn then(&mut self, steps: impl IntoIterator<Item = Step, IntoIter: DoubleEndedIterator>) {
         steps
             .into_iter()
@@ -875,7 +902,7 @@ impl Guard {
             .for_each(|step| self.steps.push_front(step));
     }
 
-    /// Decides on an action for some VIPs, if there are any.
+    /// Queues an action for a list of VIPs, unless the list is empty.
     fn act_for<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> Action) {
         if !vips.is_empty() {
             self.actions.push_back(action(vips));
@@ -895,7 +922,7 @@ impl Guard {
             .collect()
     }
 
-    /// Those of the VIPs whose holds have not ended.
+    /// The VIPs among `vips` whose holds have not expired.
     fn held(&self, vips: &[usize], now: Time) -> Vec<usize> {
         vips.iter()
             .copied()

@@ -4,20 +4,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Mac;
 
-/// The number of buckets into which the holder sorts connections. It is prime, and gives each of 64
-/// nodes seven or eight.
+/// With `active = "all"`, the holder hashes new connections into this many buckets, each of which
+/// belongs to a node. The number is prime, and gives each of 64 nodes seven or eight.
 const BUCKETS: usize = 509;
 
-/// This node's place in the ring of nodes that have connections of a VIP. The default is for a node
-/// that is alone, or outside.
+/// This node's place in the ring: the chain of the nodes that have connections of a VIP, in which
+/// each passes unknown packets to the next. The default is for a node that is alone, or not in the
+/// ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
     /// The node that gets the packets of connections that this one doesn't have.
     pub next: Option<Mac>,
-    /// The steps of a full circle, which is the number of nodes: 2 to
+    /// The number of nodes in the ring, and so of hops in a full circle: 2 to
     /// [`MAX_STEPS`](Self::MAX_STEPS).
     pub steps: u8,
-    /// A packet of an unknown connection causes no reset, because it may have missed its node.
+    /// The ring may be incomplete. So a packet of an unknown connection causes no reset: the node
+    /// that has the connection may not have seen it.
     pub is_in_doubt: bool,
 }
 
@@ -26,13 +28,14 @@ impl Ring {
     pub const MAX_STEPS: u8 = 64;
 }
 
-/// Which nodes pass the packets of a VIP to each other, apart from the ring.
+/// How the holder spreads a VIP's new connections over the nodes, and whose packets this node
+/// expects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
     /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
-    /// if a router spreads.
+    /// if a router spreads the connections instead.
     pub nodes: Vec<Mac>,
-    /// See [`Ring::steps`].
+    /// The number of nodes in the ring, as in [`Ring::steps`].
     pub steps: u8,
     /// The node that passes packets on to this one, or would do so after a move. The guard checks
     /// whether they arrive.
@@ -40,9 +43,9 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// The node of each bucket; empty without nodes. The shares differ by one bucket at most, and
-    /// when a node comes or goes, few buckets of the others move (Eisenbud and others: Maglev, NSDI
-    /// 2016, section 3.4).
+    /// Assigns each hash bucket to a node; empty without nodes. The shares differ by one bucket at
+    /// most, and when a node comes or goes, few buckets of the others move (Eisenbud and others:
+    /// Maglev, NSDI 2016, section 3.4).
     pub fn buckets(&self) -> Vec<Mac> {
         let mut buckets = vec![None; BUCKETS];
         // Each node walks through all buckets in an order of its own, and takes the next free one
@@ -58,7 +61,7 @@ impl Shares {
     }
 }
 
-/// All buckets, in an order that depends only on the node.
+/// A permutation of all buckets that depends only on the node's MAC address.
 fn walk(Mac(mac): Mac) -> impl Iterator<Item = usize> {
     let mix = |hash: u64, byte: &u8| {
         (hash ^ u64::from(*byte))

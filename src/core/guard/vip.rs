@@ -13,20 +13,22 @@ const LATE_PACKETS: Duration = Duration::from_secs(2);
 
 /// The shortest time between two ICMP echo requests to a VIP.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an echo reply counts. It covers some lost requests.
+/// How long an ICMP echo reply proves that the address is in use. That spans several requests, so
+/// some may be lost.
 const PING_VALIDITY: Duration = Duration::from_millis(500);
 
-/// Other machines' probes count for this long.
+/// How long the guard remembers that another machine has probed a VIP, and so is about to take it.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
-/// How many of these machines the guard remembers for each VIP. The ones with the lowest link-layer
-/// addresses matter.
+/// How many machines that probe a VIP the guard remembers. It keeps the lowest MAC addresses,
+/// because those go first (R17 of `PROTOCOL.md`).
 const MAX_COMPETITORS: usize = 16;
 
 /// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each
 /// lease renewal. A single closed fence is normal shortly before the end of a hold whose grants run
 /// out.
 const CLOSED_CHECKS: u32 = 2;
-/// The fence does harm if it blocks a held VIP this often within this time.
+/// If the fence blocks a held VIP `MAX_BLOCKS` times within `BLOCK_PERIOD`, it does more harm than
+/// good, and the guard removes it.
 const MAX_BLOCKS: usize = 2;
 const BLOCK_PERIOD: Duration = Duration::from_secs(30);
 
@@ -39,12 +41,12 @@ const ANNOUNCEMENTS: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(5),
 ];
-/// The interval of announcements after that.
+/// The time between announcements once the series of [`ANNOUNCEMENTS`] is over.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between the starts of two series of announcements.
 const SERIES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A VIP of this node.
+/// The guard's state of one configured VIP.
 #[derive(Debug, Clone)]
 pub struct GuardedVip {
     /// The settings.
@@ -61,17 +63,18 @@ pub struct GuardedVip {
     pub(super) left_at: Option<Time>,
     /// Until when the kernel can keep addresses that it has refused to remove.
     pub(super) lingers_until: Option<Time>,
-    /// As the daemon has ordered it.
+    /// The ring that the daemon has last ordered.
     pub(super) ring: Ring,
-    /// Until when the route is announced without a hold.
+    /// With `announce = "route"`: until when this node keeps the VIP's route announced without
+    /// holding the VIP.
     pub(super) routed_until: Option<Time>,
     /// When the last ICMP echo request was sent to the VIP.
     pinged_at: Option<Time>,
     /// When the last ICMP echo reply arrived.
     ping_answered_at: Option<Time>,
-    /// The machines that have probed the VIP, and when they last did.
+    /// The other machines that have probed the VIP, and when each last did.
     competitors: BTreeMap<Mac, Time>,
-    /// When the fence blocked the VIP.
+    /// The recent times at which the fence blocked the VIP although its hold was renewed.
     blocks: Vec<Time>,
 }
 
@@ -99,7 +102,7 @@ impl GuardedVip {
         }
     }
 
-    /// Whether the VIP has a hold, whose deadline may have passed.
+    /// Whether the VIP has a hold, even one whose deadline has passed.
     pub fn has_hold(&self) -> bool {
         self.hold.is_some()
     }
@@ -120,7 +123,8 @@ impl GuardedVip {
         self.is_draining || self.left_at.is_some() || self.ring().next.is_some()
     }
 
-    /// The ring, as long as the kernel has the addresses.
+    /// This node's place in the VIP's ring. A node that neither holds nor drains the VIP is in no
+    /// ring.
     pub fn ring(&self) -> Ring {
         if self.hold.is_some() || self.is_draining {
             self.ring
@@ -139,11 +143,13 @@ impl GuardedVip {
     /// fence.
     pub fn fence_open_for(&self, now: Time) -> Option<Duration> {
         let hold = self.hold.as_ref()?;
-        // After its end, the kernel still has the addresses, and another node may have them too.
+        // The hold has expired, but the kernel still has the addresses. Another node may have them
+        // too, so the fence has to be closed.
         if now >= hold.until {
             return Some(Duration::ZERO);
         }
-        // A lease that ends earlier may still be renewed.
+        // Use the ordered end of the hold, even if the address's lease ends earlier: the lease may
+        // still be renewed.
         Some(hold.fence_closes_at.since(now))
     }
 
@@ -161,14 +167,15 @@ impl GuardedVip {
         self.lingers_until.take_if(|until| now >= *until);
     }
 
-    /// See [`Announcements::repeat`].
+    /// Starts the series of announcements again if the VIP is held; see [`Announcements::repeat`].
     pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
         self.hold
             .iter_mut()
             .for_each(|hold| hold.announcements.repeat(restart, now));
     }
 
-    /// `Some` if an announcement is due: true for the first one of the hold.
+    /// If an announcement is due, counts it as sent and returns whether it is the first one of the
+    /// hold. Otherwise returns `None`.
     pub(super) fn take_announcement(&mut self, now: Time) -> Option<bool> {
         let hold = self
             .hold
@@ -177,7 +184,7 @@ impl GuardedVip {
         Some(hold.announcements.sent(now))
     }
 
-    /// Whether ICMP echo requests are due. They count as sent.
+    /// Returns whether ICMP echo requests to the VIP are due, and if so counts them as sent.
     pub(super) fn take_ping(&mut self, now: Time) -> bool {
         let is_due = !is_within(self.pinged_at, PING_INTERVAL, now);
         if is_due {
@@ -187,16 +194,19 @@ impl GuardedVip {
     }
 
     pub(super) fn record_echo_reply(&mut self, now: Time) {
-        // A reply to an earlier request can have waited in the socket for long.
+        // Ignore the reply unless a request was sent recently. It may have waited in the socket for
+        // long, and then says nothing about now.
         if is_within(self.pinged_at, PING_VALIDITY, now) {
             self.ping_answered_at = Some(now);
         }
     }
 
-    /// See [`VipReport::Answered`].
+    /// Whether a machine that answers ARP or ND for the VIP also answers ICMP, and so really uses
+    /// the address; see [`VipReport::Answered`].
     pub(super) fn is_answered_by_ip(&self, now: Time) -> bool {
-        // While the VIP drains here, the kernel drops ICMP replies from it: their sender seems to
-        // be this machine. The daemon ends a draining that delays a takeover for long (R16).
+        // While the VIP drains here, the kernel drops ICMP replies from its address, because that
+        // is a local one. So assume a reply. If that delays a takeover for long, the daemon ends
+        // the draining (R16 of `PROTOCOL.md`).
         self.is_draining || is_within(self.ping_answered_at, PING_VALIDITY, now)
     }
 
@@ -216,8 +226,8 @@ impl GuardedVip {
             .collect()
     }
 
-    /// Counts that the fence blocks the VIP although its hold is renewed. True if that happens too
-    /// often.
+    /// Records that the fence has blocked the VIP although its hold is renewed. Returns whether
+    /// that has happened too often.
     pub(super) fn is_blocked_too_often(&mut self, now: Time) -> bool {
         count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
@@ -243,15 +253,16 @@ pub(super) struct Hold {
     /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short
     /// for it.
     ordered_until: Time,
-    /// The fence closes a little after the last ordered end, as it does with beacons.
+    /// When the fence closes: a little after the latest ordered end of the hold, as it would after
+    /// a beacon.
     fence_closes_at: Time,
-    /// The hold is inherited, and its fence can have closed while this guard started. Beacons don't
-    /// open it again.
+    /// The hold is inherited, and its fence may have closed while this guard started. Beacons can't
+    /// open a closed fence, so the guard has to.
     pub(super) may_be_closed: bool,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
-    /// Until then the kernel surely keeps the addresses.
+    /// Until when the kernel surely keeps the addresses without another renewal.
     leased_until: Time,
     /// How many checks in a row have found the fence closed.
     closed_checks: u32,
@@ -275,8 +286,8 @@ impl Hold {
         }
     }
 
-    /// The daemon may have stalled since it started this guard. So only a renewal opens the fence
-    /// for longer than it was open.
+    /// Continues a hold of the previous guard. The daemon may have hung since it started this
+    /// guard, so the fence closes no later than it would have before. Only a renewal extends it.
     fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
         let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
@@ -287,7 +298,8 @@ impl Hold {
         }
     }
 
-    /// The kernel has added the addresses.
+    /// Starts the announcements after the kernel has added the addresses, and returns the report
+    /// for the daemon.
     pub(super) fn confirm(&mut self, now: Time) -> VipReport {
         self.announcements = Announcements::start(now);
         self.report()
@@ -312,8 +324,9 @@ impl Hold {
         }
     }
 
-    /// The kernel has renewed the lease. Returns a report if the old lease had shortened the hold,
-    /// as it does after a stall.
+    /// Records that the kernel has renewed the addresses' lease. If the old lease had shortened the
+    /// hold, as happens after a process pause, the hold is extended and a report for the daemon is
+    /// returned.
     pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
         self.leased_until = self.leased_until.max(leased_until);
         (now < self.until && self.until < self.ordered_until).then(|| {
@@ -322,7 +335,8 @@ impl Hold {
         })
     }
 
-    /// Takes the result of a check of the fence. True if the fence blocks the VIP.
+    /// Records the result of a check of the fence. Returns whether enough checks in a row have
+    /// found it closed to count the VIP as blocked.
     pub(super) fn is_blocked(&mut self, fence_is_open: bool) -> bool {
         self.closed_checks = if fence_is_open {
             0
@@ -354,7 +368,8 @@ impl Announcements {
         }
     }
 
-    /// Starts the series again, because neighbours may have lost or changed their entries.
+    /// Starts the series of announcements again, because neighbours may have lost or changed their
+    /// ARP or ND entries.
     ///
     /// A series that has just started continues, unless `restart` is set. Otherwise two holders
     /// that react to each other's announcements would announce without end.

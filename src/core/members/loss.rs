@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 /// The number of broadcasts over which loss is measured.
 const LONG_WINDOW: u32 = 128;
-/// The latest broadcasts are also measured separately, because losses can begin suddenly.
+/// Loss is also measured over this many latest broadcasts, because it can begin suddenly.
 const SHORT_WINDOW: u32 = 16;
-/// A longer gap is an outage. It is not counted as loss.
+/// A gap of more than this many broadcasts is an outage, and is not counted as packet loss.
 const OUTAGE: u64 = 16;
-/// The highest loss that is assumed, per mille. It limits the number of probes.
+/// The highest packet loss that is assumed, per mille. The number of probes grows with the loss, so
+/// this limits it.
 pub(super) const MAX_LOSS: u32 = 500;
 
 /// Which of a member's latest broadcasts have arrived.
@@ -22,7 +23,7 @@ pub(crate) struct Losses {
     latest: u64,
     /// Bit n: the broadcast with number `latest - n` has arrived.
     arrived: u128,
-    /// The number of valid bits.
+    /// How many bits of `arrived` are valid.
     count: u32,
 }
 
@@ -61,14 +62,14 @@ impl Losses {
     /// The loss in one direction, per mille.
     pub(super) fn per_mille(&self) -> u32 {
         if self.is_measured() && self.arrived.trailing_ones() >= self.count {
-            // The usual case. It saves the divisions.
+            // Nothing was lost. This is the usual case, so skip the divisions.
             return 0;
         }
         if self.is_measured() {
             self.lost(SHORT_WINDOW) * 1000 / SHORT_WINDOW
         } else {
-            // A few broadcasts that have arrived don't prove that all do. This is the rate to
-            // expect (rule of succession).
+            // There are too few broadcasts for a measurement, and a few that have arrived don't
+            // prove that all do. So estimate the loss with Laplace's rule of succession.
             (self.lost(self.count) + 1) * 1000 / (self.count + 2)
         }
         .max(self.lost(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))

@@ -39,7 +39,8 @@ use crate::model::{
 
 /// A member is suspect after this many half intervals of silence.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
-/// A member is not responsive after this many intervals of silence.
+/// A member that has been silent for this many intervals is not responsive: elections no longer
+/// wait for it.
 const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet
 /// that it was replaced.
@@ -49,7 +50,8 @@ const LOSS_WINDOW: Duration = Duration::from_secs(10);
 
 /// A member that has left is removed after this time.
 const LEFT_EXPIRY: Duration = Duration::from_secs(60);
-/// A dead member is removed after this time. It is longer because the member may come back.
+/// A dead member is removed after this time. That is longer than for one that has left, because it
+/// may come back.
 const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 
 /// A member, and what it advertises about one VIP.
@@ -58,20 +60,20 @@ pub type Advertising<'a> = (MemberId, &'a Member, &'a VipAdvertisement);
 /// All other nodes from which this node has received an advertisement.
 #[derive(Debug, Clone, Default)]
 pub struct Members {
-    /// Sorted by id. Every input leads to several passes, which are much faster over a list than
-    /// over a map.
+    /// The members, sorted by id. Every input leads to several passes over them, which are much
+    /// faster over a list than over a map.
     list: Vec<(MemberId, Member)>,
-    /// What every decision asks about each VIP. With it, a node at rest does no work per VIP and
-    /// member.
+    /// A cache of what all members advertise about each VIP. Every decision needs it, and without
+    /// the cache an idle node would do work for each pair of VIP and member.
     summaries: BTreeMap<VipId, VipSummary>,
     revision: u64,
 }
 
 /// What has changed since a member's previous advertisement, apart from the ages.
 pub(crate) enum News {
-    /// Only the entries of these VIPs. Usually there are none.
+    /// Only the entries of these VIPs have changed. Usually the list is empty.
     Vips(Vec<VipId>),
-    /// The member itself, or its list of VIPs.
+    /// The member is new, or something has changed that concerns all its VIPs.
     Member,
 }
 
@@ -79,15 +81,16 @@ pub(crate) enum News {
 #[derive(Debug, Clone, Default)]
 struct VipSummary {
     highest_term: u32,
-    /// The positions of the members that advertise it as active.
+    /// The indices in `Members::list` of the members that advertise the VIP as active.
     active: Vec<usize>,
-    /// A member is in the VIP's ring, apart from an only holder.
+    /// A member advertises that it is in the VIP's ring. A holder does so only with `active =
+    /// "all"`.
     has_ring: bool,
     /// A member reaches a machine on the VIP's network.
     has_neighbour: bool,
-    /// The path checks of a member succeed.
+    /// A member's path checks through the VIP succeed.
     has_working_path: bool,
-    /// The path checks of a member fail.
+    /// A member's path checks through the VIP fail.
     has_failed_path: bool,
 }
 
@@ -108,28 +111,29 @@ impl VipSummary {
 pub struct Member {
     address: IpAddr,
     incarnation: Incarnation,
-    /// When any advertisement arrived, even an old one.
+    /// When the member's latest advertisement or a repetition of it last arrived.
     last_seen_at: Time,
-    /// The times that follow from that arrival. Every decision compares them for each member.
+    /// When the member becomes suspect and unresponsive if it stays silent. Both follow from
+    /// `last_seen_at`, and are stored because every decision reads them for each member.
     suspect_at: Time,
     unresponsive_at: Time,
     /// The newest advertisement, and when it arrived.
     advertisement: Advertisement,
     advertised_at: Time,
     losses: Losses,
-    /// The nodes that this advertisement lists as recently received, and that were no members when
-    /// it arrived. That includes this node.
+    /// The nodes that the member had recently received, by its newest advertisement, and that this
+    /// node didn't have as members then. The list can include this node itself.
     unseen_nodes: Vec<MemberId>,
-    /// The highest term that the member has resigned from, by VIP. An older advertisement may still
-    /// claim that term.
+    /// The highest term that the member has resigned from, by VIP. An advertisement that arrives
+    /// late may still show that hold, and has to be corrected.
     resigned: BTreeMap<VipId, u32>,
     /// The member's guard has resigned in its name since the last advertisement.
     confirmed_dead: bool,
 }
 
 impl Members {
-    /// Stores an advertisement, and returns what is new in it. `None` if a newer one was stored
-    /// before.
+    /// Stores an advertisement, and returns what is new in it. Returns `None` if the same or a
+    /// newer one is stored already.
     pub(crate) fn record_advertisement(
         &mut self,
         id: MemberId,
@@ -150,8 +154,8 @@ impl Members {
         if let Some(member) = &mut known
             && advertisement.sequence <= member.advertisement.sequence
         {
-            // A beacon repeats the latest advertisement. An older one can be a recording, which
-            // says nothing about now.
+            // A multicast beacon repeats the latest advertisement, and so shows that the member is
+            // alive. An older advertisement can be a replay, and shows nothing.
             if advertisement.sequence == member.advertisement.sequence {
                 member.record_arrival(now);
             }
@@ -162,21 +166,22 @@ impl Members {
             .map(|member| std::mem::take(&mut member.resigned))
             .unwrap_or_default();
         for vip in &mut advertisement.vips {
-            // The advertisement left before the resignation and arrived after it.
+            // The member sent this advertisement before its resignation, which has overtaken it.
+            // The hold has ended.
             if vip.state == VipState::Active
                 && resigned.get(&vip.vip).is_some_and(|term| vip.term <= *term)
             {
                 vip.state = VipState::Backup;
             }
-            // A restarted node sends none until its guard has started. Meanwhile its kernel can
-            // still have the VIP.
+            // A restarted node advertises no MAC address until its guard has started. Meanwhile its
+            // kernel can still answer for the VIP, so keep the earlier address.
             if vip.mac == Mac::default() {
                 vip.mac = self
                     .advertised(id, vip.vip)
                     .map_or(vip.mac, |before| before.mac);
             }
         }
-        // `Member::advertised` searches them often.
+        // Sorted for the binary search in `Member::advertised`.
         advertisement.vips.sort_unstable_by_key(|vip| vip.vip);
         let recent = advertisement
             .last_seen
@@ -214,8 +219,8 @@ impl Members {
         Some(news)
     }
 
-    /// The measurements of packet loss, for a new daemon. Without them it would need more probes
-    /// than other nodes.
+    /// The measurements of packet loss, for the new daemon of an upgrade. Without them it would
+    /// assume a high loss, and need more probes for a takeover than other nodes.
     pub(crate) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
@@ -228,7 +233,7 @@ impl Members {
         }
     }
 
-    /// Follows a change of the members.
+    /// Rebuilds the summaries of all VIPs, after a member was added, changed or removed.
     fn summarize_all(&mut self) {
         self.revision += 1;
         self.summaries.clear();
@@ -242,7 +247,7 @@ impl Members {
         }
     }
 
-    /// Follows a change of what a member advertises about one VIP.
+    /// Rebuilds the summary of one VIP, after a member's entry for it has changed.
     fn summarize(&mut self, vip: VipId) {
         self.revision += 1;
         let mut summary = VipSummary::default();
@@ -267,8 +272,8 @@ impl Members {
         if advertised.term > term {
             return false;
         }
-        // It may be stopping or dead. Its next advertisement makes it a candidate again, and tells
-        // whether clients are still connected.
+        // A member that resigns may be stopping or dead, so it is no candidate. It may still have
+        // clients, so it is in the ring. Its next advertisement corrects both.
         advertised.state = VipState::Initialize;
         advertised.in_ring = true;
         let last = member.resigned.entry(vip).or_default();
@@ -285,7 +290,7 @@ impl Members {
             .is_some_and(|summary| summary.has_ring)
     }
 
-    /// Whether a member has already released this term of a VIP, or a later one.
+    /// Whether a member has already resigned from this term of a VIP, or from a later one.
     pub fn has_resigned(&self, id: MemberId, vip: VipId, term: u32) -> bool {
         self.get(id)
             .and_then(|member| member.resigned.get(&vip))
@@ -325,8 +330,8 @@ impl Members {
         removed
     }
 
-    /// Increases with every change except the mere passing of time, which turns silent members
-    /// suspect and dead.
+    /// A counter that increases with every change of the members. It doesn't increase when a silent
+    /// member turns suspect or dead, which only depends on the time.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -437,15 +442,15 @@ impl Members {
             .find_map(|(_, _, vip)| vip.neighbour)
     }
 
-    /// Whether any member's last advertisement says that its path checks of the VIP fail.
+    /// Whether any member's last advertisement reports failing path checks through the VIP.
     pub(crate) fn has_failed_path(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_failed_path)
     }
 
-    /// The result of the members' path checks of a hold: `Up` if one of them succeeds, else `Down`
-    /// if one fails.
+    /// The combined result of the members' path checks through a VIP while `holder` has it: `Up` if
+    /// one member's checks succeed, else `Down` if one's fail.
     pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
         let has = |verdict| {
             self.advertising(vip).any(|(_, member, vip)| {
@@ -460,8 +465,9 @@ impl Members {
         }
     }
 
-    /// Until when the members' reports show a holder other than `me`: until it would be suspect for
-    /// the member that has last received it.
+    /// Until when other members vouch for a holder of the VIP other than `me` (R5 of
+    /// `PROTOCOL.md`). Each member reports when it last received the holder, and the report counts
+    /// until the holder would be suspect for that member.
     pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
         let ends = self.advertising(vip).filter_map(|(_, member, advertised)| {
             let Holder { member: id, term } = advertised.reported_holder?;
@@ -497,7 +503,8 @@ impl Members {
         })
     }
 
-    /// The members that are starting, late ones included. Their guards may have resigned for them.
+    /// The members that advertise that they are starting, until they count as dead by their
+    /// silence. That includes members whose guards have resigned for them.
     pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
         self.advertising(vip).filter(move |(_, member, vip)| {
             vip.starting && now < member.dead_at() && !member.advertisement.leaving
@@ -523,7 +530,7 @@ impl Members {
             .any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
     }
 
-    /// The alive members that exchange advertisements with a member in both directions, by their
+    /// The alive members that exchange advertisements with `member` in both directions, by their
     /// latest reports.
     pub(crate) fn connected_to(
         &self,
@@ -536,8 +543,9 @@ impl Members {
         })
     }
 
-    /// The members that are alive or suspect, and had received `me` within `time` when they last
-    /// advertised. Advertisements from before `since` don't count.
+    /// The members that receive this node, `me`: they are alive or suspect, and had received it
+    /// within `time` when they last advertised. Advertisements that arrived before `since` don't
+    /// count.
     pub(crate) fn receivers_of(
         &self,
         me: MemberId,
@@ -553,9 +561,8 @@ impl Members {
         })
     }
 
-    /// The highest packet loss in one direction, per mille, that this node measures. Right after
-    /// its start it has to be estimated. If this node has seen no member lately, it is the highest
-    /// loss that it can assume.
+    /// The highest packet loss from any member to this node, per mille. Right after the start it is
+    /// an estimate. If this node has received no member lately, the result is `MAX_LOSS`.
     pub fn packet_loss(&self, now: Time) -> u32 {
         let recent = self
             .values()
@@ -566,8 +573,9 @@ impl Members {
             .map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
     }
 
-    /// Whether there is a node that a member had recently received when it last advertised, but
-    /// this node never has.
+    /// Whether the cluster has a running node that this node hasn't received yet. Members list the
+    /// nodes that they have recently received, so a starting node can tell that it doesn't know all
+    /// of them.
     pub fn has_unseen_node(&self, me: MemberId) -> bool {
         self.values()
             .flat_map(|member| &member.unseen_nodes)
@@ -579,7 +587,8 @@ impl Members {
         !self.list.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
 
-    /// Whether all members are gone, and at least one of them disappeared without a resignation.
+    /// Whether all members are dead or have left, and at least one of them fell silent without a
+    /// resignation. This node may then be the one that has lost its network.
     pub fn all_lost(&self, now: Time) -> bool {
         let is_lost =
             |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
@@ -603,12 +612,12 @@ impl Member {
         self.address
     }
 
-    /// When the member's last advertisement arrived.
+    /// When an advertisement of the member last arrived, even a repeated one.
     pub fn last_seen_at(&self) -> Time {
         self.last_seen_at
     }
 
-    /// When the member's newest advertisement arrived.
+    /// When the member's newest advertisement first arrived.
     pub fn advertised_at(&self) -> Time {
         self.advertised_at
     }
@@ -631,7 +640,8 @@ impl Member {
             .map(|at| &vips[at])
     }
 
-    /// Whether the member comes back after a silence in which other members may have replaced it.
+    /// Whether the member has been silent for so long that another node may have taken over its
+    /// VIPs. Call this before its new advertisement is stored.
     pub fn is_returning(&self, now: Time) -> bool {
         now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS
     }
@@ -741,7 +751,7 @@ impl Member {
     }
 }
 
-/// What an advertisement contains about a VIP, without the times that grow by themselves.
+/// A copy of a VIP's entry with its ages set to zero, so that a comparison finds only real changes.
 fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
     VipAdvertisement {
         backends_reached_ago: vip.backends_reached_ago.map(|_| Duration::ZERO),

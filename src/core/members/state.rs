@@ -20,12 +20,12 @@ use strum::{IntoStaticStr, VariantArray};
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum MemberState {
-    /// Seen within one and a half of its intervals.
+    /// The member's last advertisement arrived within one and a half of its intervals.
     Alive,
-    /// Silent for longer.
+    /// The member has been silent for more than one and a half of its intervals.
     Suspect,
-    /// Silent for its `hang_timeout` and for four of its intervals, or its guard has resigned in
-    /// its name.
+    /// The member has been silent for its `hang_timeout` and for four of its intervals, or its
+    /// guard has resigned in its name.
     Dead,
     /// The member has announced that it is leaving.
     Left,

@@ -33,7 +33,7 @@ impl Views {
             .map(|(member, verdict)| (*member, *verdict))
     }
 
-    /// Only the verdicts of the members for which `keep` returns true.
+    /// A copy with only the verdicts of the members for which `keep` returns true.
     #[must_use]
     pub fn filter_members(&self, keep: impl Fn(MemberId) -> bool) -> Self {
         Self {

@@ -2,25 +2,26 @@
 
 use serde::{Deserialize, Serialize};
 
-/// `service.balance`
+/// The balancing method of a service: `service.balance`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Balance {
-    /// In turn, by weight.
+    /// Weighted round robin: the backends get clients in turn.
     #[default]
     RoundRobin,
-    /// To the backend with the fewest open connections for its weight.
+    /// A client goes to the backend with the fewest open connections for its weight.
     LeastConnections,
-    /// Those of one client address to the same backend.
+    /// All connections from one client address go to the same backend.
     Source,
-    /// To the first backend that has not reached its limit.
+    /// A client goes to the first backend that has not reached its connection limit.
     First,
-    /// To the better one of two random backends.
+    /// A client goes to the less loaded one of two random backends.
     Random,
 }
 
-/// Each method has an exhaustive `match`, so that a new variant doesn't compile without an answer.
+/// Each property is an exhaustive `match`, so that a new balancing method doesn't compile until its
+/// properties are stated.
 impl Balance {
-    /// Whether the clients go to the backends in turn, whatever else happens.
+    /// Whether the method is a fixed round-robin cycle, which depends on neither client nor load.
     pub const fn follows_cycle(self) -> bool {
         match self {
             Self::RoundRobin => true,
@@ -45,8 +46,9 @@ impl Balance {
     }
 
     /// Whether a client stays with its backend after a failed connection, until the health check
-    /// has marked that backend as down. Such a method has no fallback targets, and its UDP sessions
-    /// stay at an ejected address.
+    /// has marked that backend as down. Such a method has no fallback backends. Its UDP sessions
+    /// also stay at an *ejected* address, which is one to which a client's connection has just
+    /// failed.
     pub const fn waits_for_verdict(self) -> bool {
         match self {
             Self::First => true,
@@ -54,7 +56,7 @@ impl Balance {
         }
     }
 
-    /// Whether each client belongs to one backend.
+    /// Whether the method always sends a client to the same backend, as long as that is up.
     pub const fn is_sticky(self) -> bool {
         self.needs_client_address() || self.waits_for_verdict()
     }

@@ -34,16 +34,16 @@ pub enum CheckFailure {
     /// The backend closed the connection before its answer was complete.
     #[strum(to_string = "connection closed")]
     Closed,
-    /// There was no TLS handshake.
+    /// The TLS handshake has failed, with this error.
     #[strum(to_string = "no TLS: {0}")]
     Tls(String),
     /// An HTTP status that is not accepted.
     #[strum(to_string = "HTTP status {0}")]
     Status(u16),
-    /// The beginning of an answer that does not match.
+    /// The reply doesn't match what the check expects. The text is the beginning of the reply.
     #[strum(to_string = "unexpected answer: {0}")]
     Answer(String),
-    /// The command of an `exec` check.
+    /// The command of an `exec` check has failed.
     #[strum(to_string = "{0}")]
     Command(CommandFailure),
     /// The backend's agent reports it as down.
@@ -94,7 +94,7 @@ pub enum CommandFailure {
     /// Other users can change this part of the command's path, so the daemon does not run it.
     #[strum(to_string = "others can write `{0}`: `chmod go-w` on it allows the command")]
     Writable(String),
-    /// The checked server has failed, for this reason.
+    /// The `[[check]]` connects to a server, and that health check has failed for this reason.
     #[strum(to_string = "{0}")]
     Server(Box<CheckFailure>),
     /// The checked process does not run.
@@ -115,7 +115,8 @@ pub enum CommandFailure {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LastLines(pub String);
 
-/// The end of a sentence about the command's failure. Empty if the command has printed nothing.
+/// Writes the end of a sentence about a command's failure: its last output, or nothing if it has
+/// printed nothing.
 impl fmt::Display for LastLines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {

@@ -48,8 +48,8 @@ impl Verdict {
 /// An address that the lookup of a backend's name has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResolvedAddress {
-    /// The lowest number is the best. The others get connections only if no address with a better
-    /// one is reached (SRV priority, RFC 2782).
+    /// The SRV priority (RFC 2782); the lowest number is the best. An address gets connections only
+    /// while no address with a better priority is reachable.
     pub priority: u16,
     /// The address.
     pub address: SocketAddr,
@@ -58,13 +58,14 @@ pub struct ResolvedAddress {
     pub share: u16,
 }
 
-/// The report of an endpoint's agent, which is a program beside the backend.
+/// The latest report of an agent: a program beside the backend that tells the load balancer how
+/// much load to send (HAProxy's `agent-check`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Advice {
     /// The endpoint is down, also if its health checks succeed.
     pub is_down: bool,
-    /// How much of its share of new connections the endpoint gets. 0 for none.
+    /// The percentage of its normal share of new connections that the endpoint gets. 0 for none.
     pub percent: u16,
     /// The limit of connections that replaces the configured one. 0 for no limit.
     pub max_connections: Option<u32>,
@@ -80,7 +81,8 @@ impl Default for Advice {
     }
 }
 
-/// A change of a backend's verdict or of the use of its endpoints.
+/// The verdicts of a backend before and after a change. A change that only affects which of its
+/// addresses get clients is reported, too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerdictChange {
     /// The verdict before.

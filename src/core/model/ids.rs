@@ -20,8 +20,9 @@ pub struct MemberId(pub u64);
 pub struct VipId(pub u64);
 
 impl VipId {
-    /// The id under which the guard has the addresses that a reload has added to this VIP. Of such
-    /// an id, it is that of the VIP.
+    /// The second id of a VIP. When a reload adds addresses to a held VIP, the guard acquires them
+    /// like a separate VIP, under this id (R22 of `PROTOCOL.md`). Applied to the second id, the
+    /// function returns the first one.
     #[must_use]
     pub const fn counterpart(self) -> Self {
         Self(!self.0)
@@ -49,7 +50,7 @@ pub struct CheckId(pub u64);
 pub struct PortId(pub u32);
 
 impl PortId {
-    /// The same on all nodes.
+    /// Hashes the service's id, the address and the port, so that all nodes get the same id.
     pub fn new(service: ServiceId, address: SocketAddr) -> Self {
         let ip = match address.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),

@@ -14,14 +14,14 @@ pub enum LinkState {
     /// The interface is missing, is down, or has no carrier.
     #[default]
     Down,
-    /// The interface has lost its own addresses, and with them the route to the clients.
+    /// The interface has lost the host's own addresses, and with them the route to the clients.
     WithoutAddress,
     /// The kernel refuses the addresses, for example because IPv6 is switched off.
     AddressRefused,
 }
 
 impl LinkState {
-    /// Why this node can't hold the VIP; `None` if it can.
+    /// Why this state of the interface makes the node ineligible for the VIP; `None` if it doesn't.
     pub(crate) const fn obstacle(self) -> Option<Cause> {
         match self {
             Self::Up | Self::Partial => None,

@@ -13,8 +13,8 @@ use crate::model::{Cause, MemberId, PortId, Reason, Verdict, VipId, VipState, Vo
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
 pub(crate) const ADDRESS_OWNER: u8 = 255;
 
-/// A random number that a process draws at its start. It distinguishes a restarted node from the
-/// one before.
+/// A random number that a process draws at its start. Other nodes recognize a restart by a new
+/// number.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -40,9 +40,9 @@ impl fmt::Display for Mac {
     reason = "nearly every message is an advertisement"
 )]
 pub enum Message {
-    /// The sender's state.
+    /// The sender's state, sent at every interval.
     Advertisement(Advertisement),
-    /// Asks for an advertisement at once.
+    /// Asks the recipient to send an advertisement at once.
     Query,
     /// The sender has released a VIP. Resent until it is acknowledged.
     Resignation(Resignation),
@@ -50,17 +50,18 @@ pub enum Message {
     Acknowledgement(u32),
     /// Asks for the recipient's vote for some addresses.
     VoteRequest(VoteRequest),
-    /// Answers a vote request: the addresses that the sender grants.
+    /// The reply to a vote request: the addresses that the sender grants.
     Grant(Grant),
 }
 
 /// The state of a node. It is sent to all members at every interval, and at once after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Advertisement {
-    /// Increases with every advertisement of an incarnation, to any recipient.
+    /// A sequence number that increases with every advertisement of one daemon process, whichever
+    /// its recipient is.
     pub sequence: u64,
-    /// Increases with every advertisement that is sent to all members, so that a gap shows packet
-    /// loss. `None` if it is sent to one member, or as a beacon.
+    /// A second sequence number, which counts only the advertisements that go to all members. So a
+    /// gap in it shows packet loss. `None` if this one goes to a single member, or by multicast.
     pub broadcast_sequence: Option<u64>,
     /// The sender's name.
     pub name: String,
@@ -79,18 +80,18 @@ pub struct Advertisement {
     pub leaving: bool,
     /// The incarnation of the sender's guard, which may resign on the sender's behalf.
     pub guard: Incarnation,
-    /// That guard has started, so the sender can acquire a VIP at once.
+    /// The sender's guard process has started, so the sender can acquire a VIP at once.
     pub guard_runs: bool,
     /// How many services have a usable backend on the sender.
     pub usable_services: u16,
-    /// What else the sender was seen to do.
+    /// The sender's routes, open ports and load, which other nodes compare with their own.
     pub abilities: Abilities,
     /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
     #[serde(skip)]
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.
     pub last_seen: Vec<LastSeen>,
-    /// What the sender's path checks have found out about other members.
+    /// The results of the path checks that the sender runs against other members.
     pub findings: Findings,
     /// The voters in the sender's configuration. Empty if it needs no majority.
     pub voters: Voters,
@@ -99,19 +100,22 @@ pub struct Advertisement {
     pub can_vote: bool,
 }
 
-/// What a node was seen to do, for the comparison with other nodes.
+/// Measured facts about how well a node can serve clients. The policy compares them between nodes,
+/// and prefers a node that can do something that another one can't.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Abilities {
     /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
     /// to 2.
     pub default_routes: u8,
-    /// The node's ports that other nodes have last found closed. `None` if no node checks them.
+    /// The node's service ports that the latest path checks of other nodes have found closed.
+    /// `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
-    /// A check of the node's ports has no result yet.
+    /// Another node's path check of this node's ports is expected, and has no result yet.
     pub awaits_check: bool,
-    /// The ports on which the node has accepted a client since their checks began to fail.
+    /// The ports on which the node has accepted a real client since their path checks began to
+    /// fail. Such a client outweighs the failed check.
     pub served_ports: BTreeSet<PortId>,
-    /// The node's clients have lately opened more connections than a path check does.
+    /// Clients have lately opened more connections to the node than a path check would.
     pub is_busy: bool,
 }
 
@@ -121,7 +125,8 @@ pub struct Findings {
     /// The closed ports of each member whose ports the node checks. `None` until all checks have a
     /// result.
     pub closed_ports: Vec<(MemberId, Option<BTreeSet<PortId>>)>,
-    /// The checks through a VIP that fail, also those on whose ports clients are served.
+    /// The sender's failing path checks through a VIP, as the checked member and the port. They are
+    /// listed even if that member serves clients on the port.
     pub failed_checks: Vec<(MemberId, PortId)>,
 }
 
@@ -138,57 +143,61 @@ pub struct VipAdvertisement {
     /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank
     /// wait (R4).
     pub address_answered: bool,
-    /// Increases with every new holder. A node that acquires the VIP takes the highest term it has
-    /// seen, plus one.
+    /// The number of the hold, which increases with every new holder. A node that acquires the VIP
+    /// takes the highest term that it has seen, plus one.
     pub term: u32,
     /// How long the node has held the VIP; zero if it doesn't. It is sent in tenths of a second.
     pub held_for: Duration,
-    /// The other member that holds the VIP and is alive. Of several, the one with the highest rank.
+    /// The holder of the VIP, if that is another member and is alive for the sender. Of several
+    /// holders, this is the one with the highest rank.
     pub reported_holder: Option<Holder>,
     /// The MAC address with which the node answers for the VIP.
     pub mac: Mac,
 
-    /// The node knows that an operator or the VIP's group pins the VIP to it. This and the next
-    /// four fields are the node's rank.
+    /// An operator's move or the VIP's group pins the VIP to this node. This and the next four
+    /// fields are the node's rank in the election.
     pub pinned: bool,
     /// Set if the node has handed the VIP over because it failed the path checks.
     pub path_failure: Option<PathFailure>,
-    /// Another candidate does something that the node can't.
+    /// Another candidate can serve clients better: for example, it reaches a gateway or has a port
+    /// open, and this node doesn't.
     pub is_worse: bool,
     /// The effective priority.
     pub effective_priority: u8,
-    /// The node's position in the VIP's own order of the nodes, the highest first. 0 unless VIPs
-    /// are spread.
+    /// The tie-breaker for `placement = "spread"`: each VIP orders the nodes differently, and the
+    /// highest number wins. 0 with another placement.
     pub position: u16,
 
-    /// Why the node doesn't replace a living holder of lower priority; `None` if it does.
+    /// Why the node doesn't preempt, that is, doesn't ask a living holder of lower priority for the
+    /// VIP. `None` if it preempts.
     pub restraint: Option<Reason>,
-    /// The node has just started, or is isolated. Worse nodes that start together with it leave the
-    /// VIP to it.
+    /// The node has just started, or is isolated. When a whole cluster starts, nodes of lower
+    /// priority wait for such a node, so that the VIP doesn't move twice.
     pub starting: bool,
     /// How many backends of the services that the VIP tracks the node reaches.
     pub reached_backends: u16,
     /// How long ago the node last reached a backend of each service that the VIP tracks. `None` if
     /// one of them has no usable backend.
     pub backends_reached_ago: Option<Duration>,
-    /// A machine on the VIP's network that the node reaches. Other members don't count.
+    /// The address of a machine on the VIP's network that the node reaches, and that is no member.
+    /// It proves that the node is connected to that network.
     pub neighbour: Option<IpAddr>,
     /// Whether a gateway on the VIP's interface answers. `None` if it has none.
     pub reaches_gateway: Option<bool>,
-    /// The node is in the VIP's ring: clients may be connected through it. The holder sets this
-    /// only with `active = "all"`.
+    /// The node is in the VIP's ring, the chain of nodes that pass each other the packets of their
+    /// connections. So it may have clients. The holder sets this only with `active = "all"`.
     pub in_ring: bool,
     /// The node gets a share of the new connections. Only with `active = "all"`.
     pub serves: bool,
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,
 
-    /// The open connections on a node from which the VIP has moved, once they are counted. This and
-    /// the following fields are only shown to operators.
+    /// How many connections are still open on a node from which the VIP has moved; `None` until
+    /// they are counted. This and the following fields are only shown to operators.
     pub draining_connections: Option<u32>,
-    /// Why the node isn't eligible, if so.
+    /// Why the node isn't eligible for the VIP; `None` if it is.
     pub obstacle: Option<Cause>,
-    /// Why this holder keeps the VIP from the best node that asks for it.
+    /// Set by a holder that keeps the VIP although a better node asks for it: that node, and why.
     pub objection: Option<Objection>,
 }
 
@@ -198,7 +207,8 @@ impl VipAdvertisement {
         self.restraint.is_none()
     }
 
-    /// Whether the node may replace a holder whose priority has not dropped.
+    /// Whether the node may preempt a holder whose priority has not dropped. A node that has lost
+    /// the VIP by failing the path checks may not.
     pub(crate) fn preempts_steady_holder(&self) -> bool {
         self.preempts() && self.path_failure.is_none()
     }
@@ -209,23 +219,24 @@ impl VipAdvertisement {
     }
 }
 
-/// What has followed after a holder failed the path checks and handed its VIP over.
+/// The state of a node that has handed its VIP over because other nodes' path checks through the
+/// VIP failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathFailure {
-    /// No check of another holder has succeeded since.
+    /// No path check of a later holder has succeeded, so the fault may not be this node's.
     Unresolved,
-    /// A check of another holder has succeeded.
+    /// A path check of a later holder has succeeded, so the move has avoided the fault.
     Avoided,
 }
 
 /// Why a holder doesn't hand its VIP to a candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Objection {
-    /// The candidate.
+    /// The candidate that doesn't get the VIP.
     pub candidate: MemberId,
-    /// The reason.
+    /// Why the holder keeps the VIP.
     pub reason: Reason,
-    /// The rest of a delay of the failback, rounded up; otherwise 0.
+    /// The remaining seconds of a delayed failback, rounded up. 0 for other reasons.
     pub seconds: u16,
 }
 
@@ -234,7 +245,7 @@ pub struct Objection {
 pub struct Holder {
     /// The member.
     pub member: MemberId,
-    /// The term in which it holds the VIP.
+    /// The term of the member's hold.
     pub term: u32,
 }
 
@@ -244,7 +255,7 @@ pub struct Holder {
 pub struct LastSeen {
     /// The member.
     pub member: MemberId,
-    /// The address from which it sends.
+    /// The address from which the member sends.
     pub address: IpAddr,
     /// The time since any advertisement of the member arrived.
     pub age: Duration,
@@ -253,7 +264,8 @@ pub struct LastSeen {
 /// A node has released a VIP: its kernel no longer has the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resignation {
-    /// Numbers the resignations of one incarnation. The acknowledgement repeats it.
+    /// A number that is unique among the resignations of one daemon process. The acknowledgement
+    /// repeats it.
     pub id: u32,
     /// The released VIP.
     pub vip: VipId,
@@ -266,7 +278,8 @@ pub struct Resignation {
 /// A node's request for the votes that it needs to hold VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
-    /// Nanoseconds on the sender's clock. The grant repeats it.
+    /// The time of the request, in nanoseconds on the sender's monotonic clock. The grant repeats
+    /// it.
     pub requested_at: u64,
     /// How long the votes should be valid.
     pub valid_for: Duration,
@@ -274,7 +287,7 @@ pub struct VoteRequest {
     pub voters: Voters,
     /// The addresses that the sender holds or is about to acquire.
     pub addresses: Vec<RequestedAddress>,
-    /// Addresses that the sender may have votes for, and that its kernel doesn't have.
+    /// Addresses that the sender's kernel doesn't have, and whose votes the sender returns.
     pub unused: Vec<IpAddr>,
 }
 
@@ -283,16 +296,18 @@ pub struct VoteRequest {
 pub struct RequestedAddress {
     /// The address.
     pub address: IpAddr,
-    /// The VIP that has the address on the sender. Its resignation ends the promise.
+    /// The VIP to which the address belongs on the sender. A resignation from this VIP frees the
+    /// vote.
     pub vip: VipId,
     /// The term of the hold.
     pub term: u32,
 }
 
-/// The answer to a [`VoteRequest`].
+/// A voter's reply to a [`VoteRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Repeats the request's value.
+    /// Repeats [`VoteRequest::requested_at`], so that the requester can count the grant from that
+    /// time.
     pub requested_at: u64,
     /// How long the grant is valid, from the time of the request.
     pub valid_for: Duration,

@@ -58,7 +58,7 @@ pub enum OverrideKind {
     Holder,
 }
 
-/// The new value.
+/// The value that an operator override sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverrideValue {
     /// The state of a backend or node.
@@ -116,12 +116,14 @@ impl AdminState {
     }
 }
 
-/// Decides which of two overrides applies.
+/// The logical time of an override. Of two overrides for the same target and kind, the one with the
+/// later stamp applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Milliseconds since the Unix epoch, but always later than the stamps that the writer knew.
+    /// Milliseconds since the Unix epoch, but always later than all stamps that the writing node
+    /// had stored.
     pub milliseconds: u64,
-    /// The node that received the override from the operator. Decides between equal times.
+    /// The node that received the override from the operator. It breaks a tie between equal times.
     pub writer: MemberId,
 }
 
@@ -132,10 +134,11 @@ pub struct Override {
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: Stamp,
-    /// When the override expires, in milliseconds since the Unix epoch, for nodes that receive it
-    /// later.
+    /// When the override expires, in milliseconds since the Unix epoch. Nodes that receive the
+    /// override later calculate `expires_at` from it.
     pub expires_unix_ms: Option<u64>,
-    /// That moment on this node's monotonic clock, which does not jump when the wall clock is set.
+    /// When the override expires on this node's monotonic clock, which does not jump when the wall
+    /// clock is set.
     #[serde(skip)]
     pub expires_at: Option<Time>,
 }
@@ -145,8 +148,8 @@ pub struct Override {
 pub struct OverridesFull;
 
 impl Overrides {
-    /// Stores an override. Returns `false` if a later one is stored already. There is no room if
-    /// all stored ones are in force.
+    /// Stores an override. Returns `false` if the same or a later one is stored already. Fails if
+    /// the table is full and no stored override can be dropped.
     pub fn apply(
         &mut self,
         target: OverrideTarget,
@@ -177,8 +180,9 @@ impl Overrides {
                     .expires_unix_ms
                     .is_some_and(|at| at <= stamp.milliseconds)
         };
-        // One for a single service can replace an earlier one for all services, and the other way
-        // round.
+        // A backend's override for one service cancels an earlier one for all services, and the
+        // other way round. Without the later override the earlier one would apply again, so it has
+        // to stay.
         let hides_another = |target: &OverrideTarget, entry: &Override| {
             self.entries.iter().any(|((other, kind), earlier)| {
                 *kind == entry.value.kind()
@@ -213,8 +217,8 @@ impl Overrides {
         }
     }
 
-    /// The state and the weight of a backend. Overrides for one service and for all services apply
-    /// equally; the later one counts.
+    /// The state and the weight that operators have set for a backend. Of an override for this
+    /// service and one for all services, the later one counts.
     pub fn backend(&self, service: &str, backend: &str, now: Time) -> (AdminState, Option<u16>) {
         let targets = [
             OverrideTarget::Backend {
@@ -428,7 +432,8 @@ mod tests {
         overrides
             .apply(everywhere, set_state(AdminState::Drain, 1, 1))
             .expect("there is room");
-        // This one has an effect: it replaces the one for all services.
+        // This override restores the default, but still has an effect: it cancels the drain for all
+        // services.
         overrides
             .apply(web1(), set_state(AdminState::Ready, 2, 1))
             .expect("there is room");

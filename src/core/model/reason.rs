@@ -2,8 +2,8 @@
 
 use strum::VariantArray;
 
-/// Why an eligible node holds a VIP, or doesn't. Advertisements carry the position of a variant:
-/// add new ones at the end.
+/// Why an eligible node holds a VIP, or doesn't. Advertisements encode a variant as its index: add
+/// new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Reason {
     /// The node is the holder, and no eligible one has a higher priority.
@@ -26,37 +26,41 @@ pub enum Reason {
     NoPreempt,
     /// The node's `preempt_delay` has not passed.
     PreemptDelay,
-    /// The node has handed the VIP over because it failed the path checks.
+    /// The node has handed the VIP over because other nodes' path checks through the VIP failed.
     PathFailed,
-    /// The node has just had its backends again, or may be losing its clients.
+    /// The node's backends have only just come back, or the node may be losing the clients'
+    /// network.
     Recovering,
     /// Another node has usable backends for more services.
     FewerServices,
-    /// The node would use other backends than the holder, and has had too few health checks to be
-    /// sure.
+    /// The node's verdict on a backend differs from the holder's, and it has run too few health
+    /// checks to confirm it.
     BackendsUnconfirmed,
     /// Something that the VIP tracks has no result on the node yet.
     TrackUnchecked,
     /// The node's advertisements don't show that it receives the holder.
     HolderNotReceived,
-    /// The node's guard is starting.
+    /// The node's guard process is starting, so the node can't add the addresses yet.
     GuardStarting,
-    /// The node doesn't have all forwarded connections of the holder yet.
+    /// The node hasn't received all of the holder's kernel-forwarded connections yet.
     ConnectionSync,
     /// The node would not get the votes of a majority: it reaches too few voters, or these have
     /// just started.
     NoMajority,
-    /// The holder has lost its backends, and doesn't know yet whether the node has, too.
+    /// The holder has lost its backends, and waits for the node's health checks to show whether the
+    /// node has lost them, too.
     BackendsCompared,
-    /// A port is closed on the node, and open on another one.
+    /// Path checks find a service's port closed on the node, and open on another node.
     PortClosed,
-    /// The check of the node's ports has no result yet.
+    /// The path check of the node's ports has no result yet.
     PortUnchecked,
-    /// The node has lost the VIP repeatedly.
+    /// The failback to the node is delayed, because the node has lost the VIP repeatedly.
     FailbackDelayed,
-    /// A still better node may follow.
+    /// The holder waits for a still better node that is about to become ready, so that the VIP
+    /// moves only once.
     BetterNodeExpected,
-    /// The holder has an objection to a better node, and advertises only that one.
+    /// The holder keeps the VIP from a still better node, and advertises only its reason for that
+    /// one.
     NotFirst,
     /// The holder and the node have not exchanged their latest state yet.
     Pending,
@@ -67,8 +71,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Whether the reason ends by itself within seconds, so that the node gets the VIP unless
-    /// another reason follows.
+    /// Whether the reason ends by itself within seconds. The node then gets the VIP, unless another
+    /// reason follows.
     pub const fn is_brief(self) -> bool {
         matches!(
             self,

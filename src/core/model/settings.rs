@@ -20,18 +20,20 @@ pub struct Settings {
     pub address: IpAddr,
     /// The program's version.
     pub version: String,
-    /// How long a starting node waits for the peers' state. Zero if there can be no peers.
+    /// How long a starting node waits for the peers' gossip state, such as operator overrides. Zero
+    /// if there can be no peers.
     pub sync_timeout: Duration,
     /// The first bytes of the configuration's digest.
     pub config: [u8; 8],
-    /// The nodes of which a majority has to grant a hold; `None` with `quorum = "none"`.
+    /// The nodes that vote: a hold needs the votes of a majority of them. `None` with `quorum =
+    /// "none"`.
     pub voters: Option<Voters>,
     /// How long this daemon may be silent while its kernel answers, before its VIPs move.
     pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.
     pub witness: bool,
-    /// How many other nodes the configuration names. Membership has settled once all of them have
-    /// been received.
+    /// How many other nodes the configuration names. A starting node stops waiting for members once
+    /// it has received that many.
     pub expected_peers: usize,
     /// With up to this many other nodes, every node advertises at every interval. In larger
     /// clusters, backups advertise less often. At least 1.
@@ -61,7 +63,8 @@ impl Settings {
 /// The settings of one `[[service]]`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceSettings {
-    /// The id. A service keeps its state across a reload by its id, and so do backends and checks.
+    /// The service's id. A reload keeps the state of services, backends and checks whose ids stay
+    /// the same.
     pub id: ServiceId,
     /// The service's name, which operator overrides refer to.
     pub name: String,
@@ -71,25 +74,25 @@ pub struct ServiceSettings {
     pub drain_timeout: Duration,
     /// How the backends share the clients.
     pub balance: Balance,
-    /// The service relays datagrams.
+    /// The service relays UDP datagrams instead of TCP connections.
     pub is_udp: bool,
     /// The connections to a backend are closed when it goes down.
     pub closes_when_backend_down: bool,
-    /// The connections to a backup are closed when an earlier backend returns. A service with both
-    /// options has one writer.
+    /// The connections to a backup are closed when an earlier backend returns. Together with
+    /// `closes_when_backend_down`, this gives a database one writer at a time.
     pub closes_when_backend_returns: bool,
-    /// `None` with `path_check = false`.
+    /// The addresses for the service's path checks; `None` with `path_check = false`.
     pub path_check: Option<PathCheckSettings>,
 }
 
 /// What the path checks of a service need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathCheckSettings {
-    /// Where clients connect.
+    /// The addresses and ports to which clients connect.
     pub listen: Vec<SocketAddr>,
-    /// The sockets of the proxy.
+    /// The addresses and ports on which the proxy's sockets listen.
     pub listeners: Vec<SocketAddr>,
-    /// `forward = "kernel"`
+    /// The kernel forwards the service's connections: `forward = "kernel"`.
     pub is_forwarded: bool,
 }
 
@@ -103,18 +106,19 @@ pub struct BackendSettings {
     pub name: String,
     /// Where the backend is.
     pub address: BackendAddress,
-    /// The longest time between two results of its health check: interval and timeout.
+    /// The longest time between two results of the backend's health check: interval plus timeout.
     pub check_interval: Duration,
-    /// The longest time until its health check marks a dead machine as down. Zero without a check.
+    /// The longest time until the backend's health check marks a dead machine as down. Zero without
+    /// a check.
     pub verdict_time: Duration,
-    /// Successes in a row after which it counts as up if it was down.
+    /// How many checks in a row must succeed before a backend that is down counts as up.
     pub rise: u32,
-    /// Failures in a row after which it counts as down if it was up.
+    /// How many checks in a row must fail before a backend that is up counts as down.
     pub fall: u32,
     /// How long an address that is up again gets fewer connections. Zero if it gets its whole share
     /// at once.
     pub slow_start: Duration,
-    /// Whether [`Input::Advised`](crate::Input::Advised) can follow.
+    /// An agent reports on the backend, so [`Input::Advised`](crate::Input::Advised) can arrive.
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
@@ -124,7 +128,7 @@ pub struct BackendSettings {
     pub is_backup: bool,
     /// How many connections each address may have from this node; `None` for no limit.
     pub max_connections: Option<usize>,
-    /// The header with the client's address, if the backend expects one.
+    /// The version of the PROXY protocol header, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
 }
 
@@ -133,7 +137,7 @@ pub struct BackendSettings {
 pub enum BackendAddress {
     /// One address.
     Fixed(SocketAddr),
-    /// A name, whose addresses follow with [`Input::Resolved`](crate::Input::Resolved).
+    /// A DNS name. [`Input::Resolved`](crate::Input::Resolved) delivers its addresses.
     Name(String),
 }
 
@@ -167,7 +171,7 @@ pub struct VipSettings {
     pub name: String,
     /// The addresses.
     pub addresses: Vec<IpAddr>,
-    /// 1 to 254, or 255 for the address owner.
+    /// The configured priority: 1 to 254, or 255 for the address owner.
     pub base_priority: u8,
     /// How often this node advertises.
     pub advertisement_interval: Duration,
@@ -175,22 +179,24 @@ pub struct VipSettings {
     pub preempt_policy: PreemptPolicy,
     /// How a node makes sure that the address of a silent holder is free.
     pub probe_method: ProbeMethod,
-    /// What changes the priority, and by how much.
+    /// The tracked services and checks, each with its effect on the priority.
     pub track: Vec<(Tracked, Weight)>,
-    /// The leader of the VIP's group, which can be the VIP itself. All VIPs of a group have the
-    /// same priority and `track`.
+    /// The first VIP of this VIP's group, whose holder the others follow; `None` without a group.
+    /// It can be this VIP itself. All VIPs of a group have the same priority and `track`.
     pub leader: Option<VipId>,
-    /// Whether commands run after the VIP's transitions.
+    /// Whether `notify` commands run after the VIP's transitions.
     pub has_notify: bool,
-    /// A service listens on one of the addresses.
+    /// A service listens on one of the VIP's addresses.
     pub has_service: bool,
-    /// Some local programs may serve on several nodes at once: `local_ports`.
+    /// The VIP has `local_ports`: ports of other programs on the host, which may serve on several
+    /// nodes at once.
     pub has_local_ports: bool,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
     /// All candidates serve clients: `active = "all"`.
     pub is_all_active: bool,
-    /// A node gets a share only if the holder's packets arrive there.
+    /// With `active = "all"`, a node gets a share of the clients only after a test has shown that
+    /// the holder's packets arrive there.
     pub checks_spreading: bool,
     /// A routing daemon announces the VIP: `announce = "route"`.
     pub is_routed: bool,
@@ -240,9 +246,10 @@ pub enum Placement {
 /// How a node makes sure that the addresses of a silent holder are free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeMethod {
-    /// ARP or ND probes for the address stay unanswered.
+    /// The node sends ARP or ND probes for the address, and these have to stay unanswered.
     Arp,
-    /// The longest hold and the kernel's lease have expired. For networks that don't answer probes.
+    /// The node waits until the longest possible hold and the address's lifetime in the kernel have
+    /// expired. This is for networks that don't pass probes.
     Timeout,
 }
 
@@ -258,9 +265,11 @@ pub enum Tracked {
 /// How a tracked service or check changes the priority, with keepalived's rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weight {
-    /// Above 0: added while healthy. Below 0: subtracted while not. 0: the node is eligible only
-    /// while healthy.
+    /// A positive weight is added to the priority while the tracked item is healthy. A negative one
+    /// lowers the priority while it is unhealthy. With 0, the node is eligible only while it is
+    /// healthy.
     pub weight: i16,
-    /// Changes the sign. With weight 0, the node is eligible only while unhealthy.
+    /// keepalived's `reverse`: changes the sign of the weight. With weight 0, the node is eligible
+    /// only while the tracked item is unhealthy.
     pub reverse: bool,
 }

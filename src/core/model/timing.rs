@@ -19,15 +19,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A `preempt_delay` or the last connection of a VIP ends without an event. So the control loop
-/// wakes at least this often.
+/// The control loop wakes at least this often, because no event marks the end of a `preempt_delay`
+/// or of a VIP's last connection.
 pub(crate) const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 
 /// The lower limit of `cluster.hang_timeout`.
 pub const SHORTEST_HANG_TIMEOUT: Duration = Duration::from_millis(100);
 /// The upper limit of `cluster.hang_timeout`.
 pub const LONGEST_HANG_TIMEOUT: Duration = Duration::from_secs(10);
-/// The times of the most patient configuration.
+/// The configuration with the longest interval and the longest `hang_timeout` that are allowed.
 pub const SLOWEST: Timing = Timing {
     interval: Duration::from_secs(60),
     hang_timeout: LONGEST_HANG_TIMEOUT,
@@ -37,29 +37,35 @@ pub const SLOWEST: Timing = Timing {
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 /// A holder renews its holds at least this often.
 pub const HOLD_RENEWAL: Duration = Duration::from_millis(400);
-/// How much longer than a hold the fence stays open. A beacon can leave this late after the daemon
-/// has decided to send it.
+/// How much longer than a hold the fence (the packet filter that silences a hung node) stays open.
+/// The multicast advertisement that keeps it open may leave this late after the daemon has decided
+/// to send it.
 pub const FENCE_MARGIN: Duration = Duration::from_millis(20);
 /// A guard that is busy, or waits for the kernel, reports at this interval that it still works.
 pub const GUARD_HEARTBEAT: Duration = Duration::from_millis(20);
-/// How long the holds of a lost guard last at least without a new one.
+/// When the guard process has died, its holds last at least this long, so that a new guard can
+/// start and inherit them.
 pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
-/// The time after a move until all clients send to the new holder. Until then new connections can
-/// arrive at the old one.
+/// The assumed time after a move until all clients have learned the new holder's MAC address. Until
+/// then new connections can arrive at the old holder.
 pub(crate) const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
-/// The time between two probes while the address answers.
+/// The time between two ARP or ND probes while another machine still answers for the address.
 pub(crate) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
-/// Of two holds, one is surely the older one if it began this much earlier (R9).
+/// In a split brain, a hold surely is the older one if it began this much earlier (R9 of
+/// `PROTOCOL.md`).
 pub(crate) const SENIORITY: Duration = Duration::from_secs(1);
 /// A holder releases the VIP this long before its grants expire, so that it can still send its
 /// resignation.
 pub(crate) const GRANT_MARGIN: Duration = Duration::from_millis(20);
-/// The usual wait for an answer of the guard, which comes within microseconds on an idle machine.
+/// How long the daemon usually waits for a reply of the guard. On an idle machine the reply takes
+/// microseconds.
 pub(crate) const GUARD_ANSWER: Duration = Duration::from_millis(200);
-/// A hold of three intervals is not longer than this.
+/// A hold lasts about three advertisement intervals at least. With long intervals, that minimum is
+/// capped at this time.
 const THREE_LONG_INTERVALS: Duration = Duration::from_millis(1400);
-/// The kernel counts a lease in whole seconds, and can end it this much too early or too late.
+/// The kernel counts an address's lifetime in whole seconds. It can remove the address up to
+/// `LEASE_EARLY` too early, or up to `LEASE_LATE` too late.
 const LEASE_EARLY: Duration = Duration::from_millis(100);
 const LEASE_LATE: Duration = Duration::from_millis(1250);
 
@@ -96,13 +102,14 @@ impl Timing {
         })
     }
 
-    /// How long a holder whose network has paused may need after its return to hold the VIP again.
-    /// A node that has just started keeps a VIP for `hang_timeout`.
+    /// How long a holder may need to get its VIP back when its network returns after a pause. The
+    /// node that has taken over keeps the VIP for `hang_timeout` if it has just started.
     pub(crate) const fn failback(self) -> Duration {
         self.hang_timeout.saturating_add(Duration::from_secs(1))
     }
 
-    /// How long a beacon of the holder keeps the fence open.
+    /// How long each beacon (a holder's multicast advertisement) keeps the fence open. When the
+    /// fence closes, the kernel drops the VIP's packets.
     pub const fn fence(self) -> Duration {
         self.hold()
             .saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
@@ -113,21 +120,21 @@ impl Timing {
             })
     }
 
-    /// How long a voter's promise lasts. A grant that arrives within 30 ms outlasts the fence of a
-    /// beacon.
+    /// How long a voter's vote is valid. If the grant reaches the holder within 30 ms, it outlasts
+    /// the time for which a beacon opens the fence.
     pub const fn grant(self) -> Duration {
         let for_fence = fraction(
             self.fence().saturating_add(Duration::from_millis(40)),
             16,
             15,
         );
-        // Several requests in a row can be lost.
+        // A grant should last for five requests, because several in a row can be lost.
         let for_requests = min(fraction(self.interval, 5, 1), Duration::from_millis(2500));
         max(max(for_fence, for_requests), Duration::from_millis(500))
     }
 
-    /// How long the daemon waits for an answer of the guard. A new guard then has the rest of the
-    /// hold to take over.
+    /// How long the daemon waits for a reply of the guard before it replaces the guard. The new
+    /// guard then has the rest of the hold to take over.
     pub const fn guard_timeout(self) -> Duration {
         let rest_of_hold = self.hold().saturating_sub(min(HOLD_RENEWAL, self.interval));
         max(
@@ -172,8 +179,8 @@ impl Timing {
         max(self.hold(), THREE_LONG_INTERVALS)
     }
 
-    /// From the last renewal by a guard that hangs to the end of the hold that the daemon continues
-    /// without it.
+    /// The longest time for which a hold outlives a hung guard's last renewal: the daemon notices
+    /// the hang, and then keeps the hold while a new guard starts.
     const fn hold_with_lost_guard(self) -> Duration {
         HOLD_RENEWAL
             .saturating_add(self.guard_timeout())
@@ -185,15 +192,18 @@ impl Timing {
         let fence = self.fence().as_micros();
         let renewal = LEASE_RENEWAL.as_micros();
         let lease = self.shortest_lease().as_micros();
-        // A late daemon keeps its VIPs, and its fence stays open.
+        // A daemon that is late by less than `hang_timeout` keeps its VIPs, and its fence stays
+        // open.
         assert!(self.hang_timeout.as_micros() < hold && hold < fence);
-        // No node advertises an address that its kernel has removed.
+        // A hold ends before the kernel can remove the address, so no node advertises an address
+        // that it has lost.
         assert!(
             renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease
         );
-        // The rules silence an address for as long as the kernel can have it.
+        // The firewall rules that silence an address last for as long as the kernel can have it.
         assert!(renewal + self.longest_lease().as_micros() < self.rule_lifetime().as_micros());
-        // A new grant allows a beacon.
+        // A beacon may open the fence only while the grants last, so a fresh grant has to outlast
+        // the fence.
         assert!(fence < grant_for_holder(self.grant()).as_micros());
         assert!(GUARD_HEARTBEAT.as_micros() * 2 <= self.guard_timeout().as_micros());
         assert!(self.lease().as_secs() <= SLOWEST.lease().as_secs());
@@ -224,19 +234,20 @@ pub(crate) const fn grant_for_holder(grant: Duration) -> Duration {
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
 
-/// How long a claim of a node with this many VIPs lasts (R7): half of it for the probes, and half
-/// for the guard.
+/// How long a claim (a node's announcement that it is about to acquire a VIP) lasts on a node with
+/// this many VIPs. Half of it is for the probes, and half for the guard (R7 of `PROTOCOL.md`).
 pub const fn claim_time(vips: usize) -> Duration {
     Duration::from_millis(500).saturating_add(acquisition_time(vips))
 }
 
-/// How long other nodes wait for such a claim (R3, R6). The difference covers the fence, and clocks
-/// whose rates differ by 6 %.
+/// How long a node respects another node's claim (R3 and R6 of `PROTOCOL.md`). That is longer than
+/// [`claim_time`], to cover the fence, and clocks whose rates differ by 6 %.
 pub(crate) const fn claim_wait(vips: usize) -> Duration {
     fraction(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
-/// The length of a slot (R2), in which the claim of a better node arrives.
+/// Candidates claim a vacant VIP one slot after the other, the best one first (R2 of
+/// `PROTOCOL.md`). A slot is long enough for a better node's claim to arrive.
 pub(crate) const fn slot(vips: usize) -> Duration {
     max(Duration::from_millis(20), acquisition_time(vips))
 }

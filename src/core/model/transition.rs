@@ -19,9 +19,9 @@ pub struct Transition {
     pub to: VipState,
     /// The reason.
     pub cause: Cause,
-    /// When the core decided on it.
+    /// When the core decided on the transition.
     pub at: Time,
-    /// This node's effective priority at that time.
+    /// This node's effective priority at the time of the transition.
     pub priority: u8,
     /// The term of the hold that begins or ends.
     pub term: u32,
@@ -29,8 +29,8 @@ pub struct Transition {
     pub phases: Option<Phases>,
 }
 
-/// The state of a VIP on one node, with the names of RFC 9568. Advertisements carry the position of
-/// a variant.
+/// The state of a VIP on one node, with the names of RFC 9568. Advertisements encode a variant as
+/// its index, so keep their order.
 #[derive(
     Debug,
     Clone,
@@ -66,8 +66,8 @@ impl VipState {
     }
 }
 
-/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements carry the position of
-/// a variant: add new ones at the end.
+/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements encode a variant as
+/// its index: add new ones at the end.
 #[derive(
     Debug,
     Clone,
@@ -103,7 +103,7 @@ pub enum Cause {
     Ineligible,
     /// The interface is missing, is down, or has no carrier.
     LinkDown,
-    /// The interface has lost its own addresses.
+    /// The interface has lost the host's own addresses.
     WithoutAddress,
     /// The kernel refuses an address of the VIP, for example because IPv6 is switched off.
     AddressRefused,
@@ -111,7 +111,7 @@ pub enum Cause {
     ClientsUnreachable,
     /// The node reaches neither peers nor backends.
     Isolated,
-    /// Another node that takes precedence holds the VIP, too.
+    /// Split brain: another node holds the VIP, too, and takes precedence.
     Conflict,
     /// The node no longer has the votes of a majority.
     NoMajority,
@@ -168,7 +168,7 @@ impl Cause {
 pub struct Phases {
     /// From the old holder's last advertisement until it was suspected. Zero if it resigned.
     pub detect: Duration,
-    /// From there to the decision to take the VIP.
+    /// From the suspicion or the resignation to the decision to take the VIP.
     pub elect: Duration,
     /// From the decision until the kernel had the address.
     pub assign: Duration,

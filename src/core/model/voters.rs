@@ -34,7 +34,7 @@ impl Voters {
         self.0.binary_search(&node).is_ok()
     }
 
-    /// How many voters are a majority.
+    /// How many votes are a majority of this list.
     pub fn needed(&self) -> usize {
         self.0.len() / 2 + 1
     }

@@ -23,7 +23,8 @@ use crate::services::{Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
-/// Signals to stop count as one within this time. Systemd's signal arrives twice.
+/// Stop requests within this time count as one, because systemd's signal arrives twice. A later one
+/// ends the wait for connections.
 const SIGNAL_TIME: Duration = Duration::from_millis(300);
 
 /// Everything outside a VIP's own record that its decisions depend on.
@@ -31,29 +32,31 @@ const SIGNAL_TIME: Duration = Duration::from_millis(300);
 pub(crate) struct Context<'a> {
     pub(crate) now: Time,
     pub(crate) node: &'a NodeState,
-    /// The parts of `node` that nearly every decision needs.
+    /// A copy of this node's id. Like `members` it is part of `node`, but nearly every decision
+    /// needs it.
     pub(crate) me: MemberId,
     pub(crate) members: &'a Members,
 }
 
-/// The stop of the node.
+/// The times of a stop that has been requested.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stop {
     pub(crate) since: Time,
-    /// When all draining connections are cut.
+    /// When the connections that still drain are closed.
     pub(crate) cuts_at: Time,
 }
 
 /// This node, and its view of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeState {
-    /// Without the VIPs: each VIP's record has its own settings.
+    /// The node's settings. Their list of VIPs is empty, because each VIP's record has its own
+    /// settings.
     pub(crate) settings: Arc<Settings>,
     pub(crate) timing: Timing,
     pub(crate) vip_count: usize,
     pub(crate) started_at: Time,
     pub(crate) members: Members,
-    /// The votes, if a majority has to agree.
+    /// The state of the majority vote; `None` with `quorum = "none"`.
     pub(crate) quorum: Option<Quorum>,
     /// Whether this node granted votes at its last decision (R14 of `PROTOCOL.md`).
     pub(crate) can_vote: bool,
@@ -64,11 +67,12 @@ pub(crate) struct NodeState {
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
     pub(crate) paths: Paths,
-    /// The number of the last advertisement.
+    /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
-    /// When the fence closes for the first of the held VIPs.
+    /// When the fence closes, and the kernel starts to drop packets, for the first of the held
+    /// VIPs.
     pub(crate) fence_closes_at: Time,
-    /// A guard takes orders.
+    /// A guard process has started and takes orders.
     pub(crate) guard_runs: bool,
     /// When this node last released a VIP.
     pub(crate) released_at: Option<Time>,
@@ -76,7 +80,8 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    /// A node that has just started, and the settings of its VIPs.
+    /// Creates the state of a node that has just started. The settings of the VIPs are taken out,
+    /// and returned separately.
     pub(crate) fn new(mut settings: Settings, now: Time) -> (Self, Vec<VipSettings>) {
         let timing = settings.timing();
         let services = Services::new(&settings);
@@ -107,11 +112,11 @@ impl NodeState {
         (node, vips)
     }
 
-    /// Applies new settings, and returns those of the VIPs.
+    /// Applies new settings. Those of the VIPs are taken out and returned.
     pub(crate) fn reload(&mut self, mut settings: Settings, now: Time) -> Vec<VipSettings> {
         let timing = settings.timing();
         if timing != self.timing && !self.is_fenced(now) {
-            // A new guard opens a fence with the new duration.
+            // Other times need a new guard, which opens the fence for the new duration.
             self.fence_closes_at = now + timing.fence();
         }
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
@@ -172,12 +177,12 @@ impl NodeState {
         }
     }
 
-    /// When this node begins to vote; `None` without a majority.
+    /// When this node begins to grant votes; `None` with `quorum = "none"`.
     fn votes_from(&self) -> Option<Time> {
         self.quorum.as_ref().map(Quorum::grants_from)
     }
 
-    /// Whether a majority is needed, and this node isn't among its own voters.
+    /// Whether a majority is needed, and this node is missing from its own `[cluster.nodes]`.
     pub(crate) fn is_unlisted(&self) -> bool {
         let voters = self.settings.voters.as_ref();
         voters.is_some_and(|voters| !voters.contains(self.settings.me))
@@ -199,8 +204,8 @@ impl NodeState {
             .min()
     }
 
-    /// When this node may give the next spread VIP away. The members' advertisements first have to
-    /// show the last one that it has released.
+    /// When this node may next give a VIP away to balance `placement = "spread"`. After a release
+    /// it waits until the members' advertisements show the new numbers of VIPs.
     pub(crate) fn rebalances_from(&self) -> Option<Time> {
         Some(self.released_at? + self.timing.interval * 2)
     }
@@ -228,7 +233,7 @@ impl NodeState {
         }
     }
 
-    /// An operator who asks a second time does not want to wait for connections.
+    /// Records a signal to stop. A second signal ends the wait for draining connections at once.
     pub(crate) fn record_stop_request(&mut self, now: Time) {
         let stop = self.stop.get_or_insert(Stop {
             since: now,
@@ -243,7 +248,8 @@ impl NodeState {
         self.readiness.obstacle().is_none() && self.stop.is_none()
     }
 
-    /// Whether the fence blocks this node's VIPs, because the last beacon is too long ago.
+    /// Whether the fence blocks this node's VIPs, because the node has sent no beacon (multicast
+    /// advertisement) for too long.
     fn is_fenced(&self, now: Time) -> bool {
         now >= self.fence_closes_at
     }

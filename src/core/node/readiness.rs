@@ -24,35 +24,39 @@ use crate::model::{Cause, Time};
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are
 /// longer.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// A start of the whole cluster counts as one for at most this time.
+/// When a whole cluster starts, a node waits for better nodes that are still starting. That phase
+/// lasts for this time at most.
 const LONGEST_START: Duration = Duration::from_secs(10);
-/// Peers and backends that are lost within this time have a common cause. Health checks need some
-/// time to fail.
+/// If a node loses all peers and all backends within this time, it assumes a common cause: its own
+/// network. The time is long because health checks need some time to fail.
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// The readiness of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Readiness {
-    /// The number of configured peers. A settled membership stays settled when it changes.
+    /// The number of configured peers. A reload that changes it doesn't make the node wait for
+    /// peers again.
     #[serde(skip)]
     expected_peers: usize,
     /// The start of the cluster is over when no node has appeared or become ready for this time.
     #[serde(skip)]
     start_pause: Duration,
-    /// The membership settles at this time at the latest.
+    /// When the node stops waiting for peers that it has not seen.
     settles_at: Time,
     settled: bool,
-    /// Other nodes start together with this one until then. Each node that appears or becomes ready
-    /// extends the time up to the limit.
+    /// Until when the cluster counts as starting. Each node that appears or becomes ready extends
+    /// this time, up to `start_limit`.
     start_ends_at: Time,
     start_limit: Time,
-    /// How often that has happened.
+    /// The highest sum so far of the nodes that were seen and the nodes that were ready. When it
+    /// grows, `start_ends_at` is extended.
     start_progress: usize,
-    /// The wait for the cluster's state ends at this time at the latest.
+    /// When the node stops waiting for the peers' gossip state.
     sync_ends_at: Time,
     synced: bool,
-    /// All waits of the start are over. Later transfers don't count.
+    /// All waits of the node's start are over. A later bulk sync of forwarded connections doesn't
+    /// make the node unready again.
     has_started: bool,
     ready: bool,
     isolated: bool,
@@ -62,14 +66,14 @@ pub(crate) struct Readiness {
     had_backends: bool,
 }
 
-/// The state from which readiness follows.
+/// The facts from which a node's readiness follows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Facts {
     /// All services accept connections.
     pub(crate) listening: bool,
-    /// Every backend has been checked since the round started.
+    /// Every backend has been checked since the round of health checks started.
     pub(crate) round_complete: bool,
-    /// The connections of a holder have not arrived yet.
+    /// The kernel-forwarded connections of a holder have not all arrived yet.
     pub(crate) is_receiving: bool,
     /// The number of peers that have been seen.
     pub(crate) peers_seen: usize,
@@ -119,7 +123,7 @@ impl Readiness {
             .max((now + self.start_pause).min(self.start_limit));
     }
 
-    /// Records that the cluster's state has arrived.
+    /// Records that the peers' gossip state has arrived.
     pub(crate) fn set_synced(&mut self) {
         self.synced = true;
     }
@@ -155,8 +159,8 @@ impl Readiness {
         };
 
         if was_isolated && !self.isolated {
-            // The other nodes may have been isolated, too. As at a start, the best one should
-            // become the holder.
+            // The other nodes may have been isolated, too. So treat the return like a start of the
+            // cluster, in which nodes wait for better ones.
             self.start_ends_at = now + self.start_pause;
         }
 
@@ -181,12 +185,13 @@ impl Readiness {
         now < self.start_ends_at
     }
 
-    /// Whether this node has just started, or will count as such when its network returns.
+    /// Whether this node has just started, or is isolated: the return of its network counts as a
+    /// start.
     pub(crate) fn is_starting(&self, now: Time) -> bool {
         self.has_just_started(now) || self.isolated
     }
 
-    /// Whether all peers are lost, and that happened at about this time.
+    /// Whether this node has lost all peers, and did so within [`ISOLATION_WINDOW`] of `time`.
     pub(crate) fn has_lost_peers_around(&self, time: Time) -> bool {
         self.peers_lost_at
             .is_some_and(|lost_at| have_common_cause(lost_at, time))
@@ -204,7 +209,7 @@ fn have_common_cause(loss: Time, other_loss: Time) -> bool {
     loss.since(other_loss).max(other_loss.since(loss)) <= ISOLATION_WINDOW
 }
 
-/// Keeps the time of the loss while it lasts.
+/// Sets `lost_at` when a loss begins, keeps it while the loss lasts, and clears it afterwards.
 fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
     *lost_at = is_lost.then(|| lost_at.unwrap_or(now));
 }
@@ -218,7 +223,7 @@ mod tests {
         hang_timeout: Duration::from_secs(2),
     };
 
-    /// A node in full order, with one peer.
+    /// The facts of a healthy node with one peer.
     const HEALTHY: Facts = Facts {
         listening: true,
         round_complete: true,

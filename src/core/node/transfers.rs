@@ -1,8 +1,8 @@
-//! Open connections, as far as the election and the advertisements depend on them.
+//! The waits for the bulk sync of kernel-forwarded connections.
 //!
-//! With `forward = "kernel"` every node has copies of all connections. A node that starts or
-//! returns gets them in a *transfer*. If it took a VIP during the transfer, it would reset
-//! connections. So:
+//! With `forward = "kernel"` every node has replicas of all connections. A node that starts or
+//! returns gets them in a bulk sync, here called a *transfer*. If it took a VIP during the
+//! transfer, it would reset connections. So:
 //!
 //! * A starting node is not ready until it has the connections of all holders.
 //! * A holder hands a VIP only to a node that has confirmed its connections, unless the holder
@@ -19,20 +19,22 @@ use crate::event::Transfers;
 use crate::members::{Member, Members};
 use crate::model::{Time, VipState};
 
-/// Transfers without progress for this long are given up.
+/// A node stops waiting for the bulk syncs of forwarded connections when none has made progress for
+/// this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The waits for transfers.
+/// Tracks the bulk syncs of forwarded connections that this node waits for, before it becomes ready
+/// or hands a VIP over.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TransferWait {
-    /// `None` without a service that the kernel forwards.
+    /// The latest state of the bulk syncs; `None` without a service that the kernel forwards.
     transfers: Option<Transfers>,
-    /// The members with an incomplete transfer in either direction.
+    /// The members whose bulk sync with this node is incomplete in either direction.
     pending: BTreeSet<IpAddr>,
-    /// When the wait for them ends; `None` if it has ended.
+    /// When this node stops waiting for the `pending` members; `None` if it has stopped.
     ends_at: Option<Time>,
-    /// Those of `pending` for which the wait has ended. The transfers of others don't start it
-    /// again.
+    /// The `pending` members for which this node has stopped waiting. Progress of other members'
+    /// syncs doesn't make it wait for these again.
     given_up: BTreeSet<IpAddr>,
 }
 
@@ -71,7 +73,7 @@ impl TransferWait {
         self.pending = pending;
     }
 
-    /// Whether this node still waits for the connections of a holder.
+    /// Whether this node still waits for the forwarded connections of a holder.
     pub(crate) fn is_receiving(&self, members: &Members, now: Time) -> bool {
         let Some(transfers) = &self.transfers else {
             return false;
@@ -86,7 +88,8 @@ impl TransferWait {
         })
     }
 
-    /// Whether a member still has to confirm this node's connections.
+    /// Whether a member still has to confirm that it has received this node's forwarded
+    /// connections.
     pub(crate) fn is_sending_to(&self, member: &Member) -> bool {
         self.transfers
             .as_ref()

@@ -14,17 +14,19 @@ pub use self::results::Paths;
 
 use crate::model::{FailureKind, Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId};
 
-/// A range can have thousands of ports, and only its first ones are checked.
+/// How many ports of a service the path checks connect to. A range can have thousands of ports, and
+/// only its first ones are checked.
 pub(crate) const PORTS_PER_SERVICE: usize = 8;
 
-/// The time between two checks through a VIP. With the 1.8 s of a failure, a hand-over follows
-/// within 5 s of a fault.
+/// The time between two path checks through a VIP. A check needs 1.8 s to fail, so a hand-over
+/// follows within 5 s of a fault.
 pub(crate) const VIP_INTERVAL: Duration = Duration::from_millis(1200);
 
-/// What a check finds out. Its result is valid for as long as this stays the same.
+/// What one path check tests: a destination, and the way there. The check's result is kept for as
+/// long as this key stays the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path {
-    /// How the packets get there.
+    /// How the packets get to the destination.
     pub way: Way,
     /// The service.
     pub service: ServiceId,
@@ -46,7 +48,8 @@ impl Path {
         }
     }
 
-    /// Without the node's own address, so that the ports of different nodes can be compared.
+    /// The id of the checked port. For a check of a node's own address the id leaves that address
+    /// out, so that the same port can be compared between nodes.
     fn port(&self) -> PortId {
         let is_own_address = matches!(self.way, Way::Node { .. });
         let ip = if is_own_address {
@@ -65,33 +68,35 @@ impl Path {
     reason = "the description of a variant covers its obvious fields"
 )]
 pub enum Way {
-    /// Through a VIP, during one hold of its group's `leader`.
+    /// Through a VIP to its holder, during one hold. `leader` is the first VIP of the VIP's group.
     Vip {
         vip: VipId,
         leader: VipId,
         holder: Holder,
     },
-    /// To a node's own address. Each failure of a VIP begins another `round`.
+    /// To a node's own address. `round` increases when checks through a VIP fail, which discards
+    /// the earlier results.
     Node { member: MemberId, round: u64 },
-    /// Through a VIP to the next node of its ring. With a route that is a tunnel, which new clients
-    /// don't use.
+    /// Through a VIP to the next node of its ring. If the VIP `is_routed`, the packets use a tunnel
+    /// between the nodes, which new clients don't use.
     Ring {
         vip: VipId,
         member: MemberId,
         is_routed: bool,
     },
-    /// Through a VIP that all serve, to any node to which the router has a route.
+    /// Through the router to a routed VIP with `active = "all"`. The router chooses the node that
+    /// answers.
     Router { vip: VipId },
-    /// From a VIP to a backend.
+    /// To a backend, with a VIP as the source address.
     Backend { vip: VipId, source: IpAddr },
 }
 
-/// A check that the driver repeats.
+/// A path check that the driver repeats at an interval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// What it is for.
+    /// What the check tests.
     pub path: Path,
-    /// The address from which it connects.
+    /// The address from which the check connects.
     pub source: Source,
     /// The backends behind the destination, if the kernel forwards its connections.
     pub backends: Vec<SocketAddr>,
@@ -101,20 +106,22 @@ pub struct Check {
     pub interval: Duration,
 }
 
-/// The address from which a check connects.
+/// The source address of a path check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// The kernel chooses one.
+    /// The kernel chooses the source address.
     Any,
     /// An address of a VIP that this node holds.
     Vip(IpAddr),
-    /// An own address. This node has the VIP too, and the ring passes the packets to the next node.
+    /// One of this node's own addresses. This node has the VIP too, so the check is sent to the
+    /// next node of the ring instead of being delivered locally.
     ToNextNode(IpAddr),
-    /// An own address. This node has the VIP too, and the packets go to the default gateway.
+    /// One of this node's own addresses. This node has the VIP too, so the check is sent to the
+    /// default gateway instead of being delivered locally.
     ToRouter(IpAddr),
 }
 
-/// The result of a check.
+/// The result of a path check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The address has answered.
@@ -123,21 +130,22 @@ pub enum Outcome {
     Lossy,
     /// The address has not answered, for this reason.
     Fails(FailureKind),
-    /// The check fails, but says nothing about clients: they are served on that port, or it is
-    /// closed at the own address of every node.
+    /// The check fails, but doesn't count, because a firewall probably blocks only the check.
+    /// Either real clients are served on that port, or the port is closed at every node's own
+    /// address.
     Blocked,
-    /// Neither the address nor one of the backends behind it has answered, so the path may be in
-    /// order.
+    /// Neither the address nor one of the backends behind it has answered. So the backends are at
+    /// fault, and the path may work.
     NoBackend,
-    /// This node can't check: it has the address itself, no route or no file descriptor.
+    /// This node can't run the check: it has the address itself, no route or no file descriptor.
     Impossible,
 }
 
-/// What the driver has found out about this machine.
+/// The facts about this machine's network that the path checks need. The driver reports them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
     /// For each address of a VIP with a ring: the own address from which this node can check it,
-    /// and whether there is a default route.
+    /// and whether this node has a default route for it.
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
     /// See [`Abilities::default_routes`](crate::Abilities::default_routes).
     pub default_routes: u8,
@@ -145,15 +153,15 @@ pub struct Host {
     pub is_table_full: bool,
 }
 
-/// What the proxy knows of its clients.
+/// The proxy's report about its clients, which can confirm or contradict a path check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clients {
-    /// The connections and UDP sessions since the start.
+    /// The number of connections and UDP sessions since the start.
     pub total: u64,
-    /// Clients wait at a limit of connections, which can also let path checks fail.
+    /// Clients wait because a connection limit is reached. That can also make path checks fail.
     pub is_full: bool,
-    /// Where clients on other machines have connected since the last report. Only while
-    /// [`Paths::watches_clients`].
+    /// The ports to which clients on other machines have connected since the last report. Filled
+    /// only while [`Paths::watches_clients`].
     pub served: BTreeSet<PortId>,
 }
 

@@ -8,18 +8,19 @@ use super::{Check, Clients, Host, Outcome, Path, Source, VIP_INTERVAL, Way};
 use crate::members::Members;
 use crate::model::{Abilities, Findings, Holder, MemberId, PortId, Time, Verdict, VipId};
 
-/// Each client pays for one check at [`VIP_INTERVAL`]. A node is busy while the checks of this time
-/// are paid for, and saves up to three times that.
+/// A token bucket decides whether a node is *busy*, that is, has more clients than a path check
+/// would bring. Each client connection adds [`VIP_INTERVAL`] to the bucket, and it drains in real
+/// time. The node is busy while it holds more than this time. It holds three times that at most.
 const BUSY_TIME: Duration = Duration::from_secs(5);
 
-/// A candidate waits this long for a node to check its ports. After that they count as not
-/// measurable.
+/// How long a candidate waits for another node to begin checking its ports. After that it stops
+/// advertising that it awaits a check.
 const CHECKER_TIME: Duration = Duration::from_secs(3);
 
 /// The most failed checks and closed ports that an advertisement lists.
 const MOST_FINDINGS: usize = 32;
 
-/// This node, as far as the meaning of the results depends on it.
+/// The facts about this node that the evaluation of path checks depends on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OwnRole {
     pub(crate) me: MemberId,
@@ -37,7 +38,7 @@ struct Entry {
     number: u64,
     check: Check,
     outcome: Option<Outcome>,
-    /// See [`Outcome::Blocked`].
+    /// A failure of this check doesn't count; see [`Outcome::Blocked`].
     is_blocked: bool,
 }
 
@@ -55,26 +56,28 @@ impl Entry {
     }
 }
 
-/// The checks and their results.
+/// This node's path checks and their latest results.
 #[derive(Debug, Clone, Default)]
 pub struct Paths {
     entries: BTreeMap<Path, Entry>,
     last_number: u64,
     pub(crate) host: Host,
-    /// What this node advertises about itself, and about the others.
+    /// What this node advertises: `abilities` about itself, and `findings` about the nodes that it
+    /// checks.
     pub(crate) abilities: Abilities,
     pub(crate) findings: Findings,
     /// The ports of this node at which other nodes' checks through a VIP fail.
     failing_ports: BTreeSet<PortId>,
-    /// When another node last checked this one's ports, or when this one was last no candidate.
+    /// When another node last reported that it checks this node's ports, or when this node was last
+    /// ineligible. The wait of [`CHECKER_TIME`] begins then.
     checked_at: Time,
     pub(crate) clients: Clients,
-    /// Until when the clients have paid for checks.
+    /// When the token bucket of [`BUSY_TIME`] will be empty.
     paid_until: Time,
 }
 
 impl Paths {
-    /// Each check that has a result.
+    /// The path and the outcome of each check that has a result.
     pub fn outcomes(&self) -> impl Iterator<Item = (&Path, Outcome)> {
         self.entries
             .iter()
@@ -91,13 +94,15 @@ impl Paths {
         }
     }
 
-    /// Whether the proxy has to report where it accepts clients: a check of this node fails, and no
-    /// client has contradicted it yet.
+    /// Whether the proxy has to report the ports on which it accepts clients. That is so while
+    /// another node's path check of this node fails, and no real client has shown yet that the port
+    /// works.
     pub fn watches_clients(&self) -> bool {
         !self.failing_ports.is_subset(&self.abilities.served_ports)
     }
 
-    /// Returns whether the advertisement changes.
+    /// Records the proxy's report about its clients. Returns whether this node's advertisement
+    /// changes.
     pub(crate) fn record_clients(&mut self, clients: Clients, now: Time) -> bool {
         let new =
             u32::try_from(clients.total.saturating_sub(self.clients.total)).unwrap_or(u32::MAX);
@@ -113,8 +118,8 @@ impl Paths {
         self.abilities != before
     }
 
-    /// Continues with the checks of a new plan. Returns all of them by their numbers, if they have
-    /// changed.
+    /// Replaces the planned path checks. A check of a known path keeps its result. If the plan has
+    /// changed, returns all checks by their numbers, for the driver.
     pub(crate) fn replace_checks(&mut self, checks: Vec<Check>) -> Option<BTreeMap<u64, Check>> {
         let mut before = std::mem::take(&mut self.entries);
         let last_number = self.last_number;
@@ -141,8 +146,8 @@ impl Paths {
         has_changed.then(|| numbered.collect())
     }
 
-    /// Derives what this node advertises from its own results and from those of the others. Returns
-    /// whether that has changed.
+    /// Derives what this node advertises from its own path checks and from those of the other
+    /// nodes. Returns whether that has changed.
     pub(crate) fn evaluate(&mut self, own: OwnRole, members: &Members, now: Time) -> bool {
         let before = (self.abilities.clone(), self.findings.clone());
         self.update_abilities(own, members, now);
@@ -174,7 +179,7 @@ impl Paths {
         (&self.abilities, &self.findings) != (&before.0, &before.1)
     }
 
-    /// Takes over what the other nodes have found out about this one.
+    /// Updates this node's `abilities` from what other nodes' path checks have found out about it.
     fn update_abilities(&mut self, own: OwnRole, members: &Members, now: Time) {
         let OwnRole {
             me,
@@ -205,7 +210,8 @@ impl Paths {
         if !reports.is_empty() || !is_eligible {
             self.checked_at = now;
         }
-        // The last result stays while the checks begin again, or another node takes them over.
+        // While a result is awaited, `closed_ports` keeps its last value. That happens when the
+        // checks restart, or when another node takes them over.
         own.awaits_check = if reports.is_empty() {
             is_measurable && now.since(self.checked_at) < CHECKER_TIME
         } else {
@@ -223,7 +229,8 @@ impl Paths {
         }
     }
 
-    /// The entries whose results say something about other nodes.
+    /// The checks whose results say something about other nodes. There are none while this node's
+    /// conntrack table is full, because its own kernel drops the checks then.
     fn valid_entries(&self) -> impl Iterator<Item = (&Path, &Entry)> {
         self.entries.iter().filter(|_| !self.host.is_table_full)
     }
@@ -243,8 +250,9 @@ impl Paths {
             if entry.fails() && !is_own_address && failed_checks.len() < MOST_FINDINGS {
                 failed_checks.push((member, path.port()));
             }
-            // New clients don't need the tunnel, so its checks only tell which node the router's
-            // checks fail on.
+            // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
+            // through it counts only while the check through the router fails, too. It then shows
+            // which node is at fault.
             if is_own_address
                 || matches!(path.way, Way::Ring { is_routed, .. } if !is_routed || fails_through_router)
             {
@@ -271,7 +279,8 @@ impl Paths {
         }
     }
 
-    /// What the checks through the VIPs say, by the leaders of the VIPs.
+    /// The holder and the combined verdict of the path checks for each checked VIP. The VIPs of a
+    /// group share one verdict, under the id of their leader.
     pub(crate) fn verdicts_on_holds(&self, own: OwnRole) -> BTreeMap<VipId, (Holder, Verdict)> {
         let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();
         for (path, entry) in self.valid_entries() {
@@ -280,7 +289,9 @@ impl Paths {
             };
             let (_, outcomes) = holds.entry(leader).or_insert((holder, Vec::new()));
             outcomes.push((path.address.ip(), entry.counted_outcome()));
-            // An old holder can't check forwarded services, so its successes prove nothing.
+            // A node that still has the VIP itself can't check services that the kernel forwards.
+            // Its other checks don't prove that the holder works, so add a missing result: the
+            // verdict can then be `Down`, but not `Up`.
             if own.has_forwarded_services && entry.check.source != Source::Any {
                 outcomes.push((path.address.ip(), None));
             }
@@ -292,8 +303,8 @@ impl Paths {
     }
 }
 
-/// What the results of several checks say together: `Unknown` while one is missing, `None` if none
-/// says anything.
+/// Combines the results of several path checks: `Down` if one fails, else `Unknown` while one is
+/// missing, else `Up`. `None` if no result says anything about the path.
 fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     let with = |wanted| {
         outcomes
@@ -301,11 +312,13 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
             .filter(move |(_, outcome)| *outcome == wanted)
             .map(|(ip, _)| *ip)
     };
-    // A loss moves no VIP: a backend that has just died looks the same.
+    // `Lossy` counts as working, and so moves no VIP: a backend that has just died causes the same
+    // loss.
     let working = [Outcome::Works, Outcome::Lossy, Outcome::Blocked].map(Some);
     let working: BTreeSet<IpAddr> = working.into_iter().flat_map(with).collect();
-    // An old holder's address can go while its checks begin. Those that came too early are
-    // repeated.
+    // A former holder can't check a VIP while it still has the address. If the address is removed
+    // just as the checks begin, the first ones are `Impossible` and the later ones work. The
+    // verdict waits until the first ones have been repeated.
     let is_partial = with(Some(Outcome::Impossible)).any(|ip| working.contains(&ip));
     if outcomes
         .iter()

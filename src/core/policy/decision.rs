@@ -15,18 +15,22 @@ use crate::node::Context;
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// With the reason, if another node asks for the VIP.
+    /// The holder keeps the VIP. If another node asks for it, this has the reason for the refusal.
     Keep(Option<Objection>),
-    /// Without a node if this one has to release the VIP, and there is no other candidate.
+    /// The holder releases the VIP to this successor. `None` if it has to release the VIP, and
+    /// there is no other candidate.
     HandOver(Option<MemberId>, Cause),
 }
 
-/// Decides for a holder whose hold has this `term` and this age. `rebalance_target` is the node
-/// that holds too few spread VIPs.
+/// Decides whether this node keeps a VIP that it holds in `term`, and has held for `held_for`.
+/// `rebalance_target` is a node that holds too few VIPs with `placement = "spread"`.
 ///
-/// In this order, the VIP goes to: any node if this one isn't eligible, the node that it is pinned
-/// to, any node if this one is worse or fails the path checks, a node of higher priority, and the
-/// target.
+/// The first of these rules that applies moves the VIP:
+///
+/// * This node isn't eligible: to the best candidate.
+/// * The VIP is pinned to another node: to that node.
+/// * This node serves clients worse than another, or fails the path checks: to a fit candidate.
+/// * A node of higher priority, or the `rebalance_target`, asks for the VIP: to that node.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -53,15 +57,16 @@ pub(crate) fn decide(
         let successor = successor.or(fallback);
         return Decision::HandOver(successor.map(|(id, ..)| id), cause);
     }
-    // A move that its destination has not received yet must not send the VIP to a third node
-    // meanwhile.
+    // If the VIP is pinned to a candidate, only that one can get it. Even while it isn't ready, the
+    // VIP must not go to a third node.
     if let Some(pinned @ (.., vip)) = choice.best(|(id, ..)| own.pinned_to() == Some(*id)) {
         let cause = if own.follows_leader() {
             Cause::Group
         } else {
             Cause::Moved
         };
-        // A node that doesn't know the pin would hand the VIP back at once.
+        // Wait until the destination advertises the pin. A node that doesn't know of it would hand
+        // the VIP back at once.
         return choice.offer(
             &pinned,
             cause,
@@ -73,7 +78,8 @@ pub(crate) fn decide(
     if own.follows_leader() || own.pinned_to() == Some(context.me) {
         return Decision::Keep(None);
     }
-    // An address owner would take the VIP back at once.
+    // Hand over if this node serves clients worse than another, or fails the path checks. An
+    // address owner doesn't, because it would take the VIP back at once.
     if (own.shortfall().is_some() || own.path.needs_successor(&own.settings, context))
         && own.path.may_hand_over(context.now)
         && own.priority() != ADDRESS_OWNER
@@ -90,7 +96,7 @@ pub(crate) fn decide(
     choice.offer(&next, Cause::Priority, choice.objection(&next))
 }
 
-/// A holder and its candidates.
+/// The inputs of a holder's choice among the candidates for its VIP.
 struct Choice<'a> {
     own: &'a Candidate,
     term: u32,
@@ -100,7 +106,7 @@ struct Choice<'a> {
 }
 
 impl<'a> Choice<'a> {
-    /// Of the accepted candidates that are alive, the one with the highest rank.
+    /// The alive candidate with the highest rank, among those for which `accepts` is true.
     fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
         let alive = members
@@ -148,7 +154,8 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a candidate would get too few votes now.
+    /// Whether a candidate would get too few votes for a majority now. Always false with `quorum =
+    /// "none"`.
     fn lacks_majority(&self, &(id, member, _): &Advertising<'_>) -> bool {
         let Context {
             me,
@@ -159,7 +166,8 @@ impl<'a> Choice<'a> {
         let Some(own_list) = &node.settings.voters else {
             return false;
         };
-        // The candidate and this node vote as well.
+        // Count the votes of the members that are connected to the candidate, of the candidate
+        // itself, and of this node.
         let connected = members.connected_to(id, member, now).chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let votes = voting.map(|(id, voter)| (id, voter.voters()));
@@ -185,7 +193,7 @@ impl<'a> Choice<'a> {
             && (vip.effective_priority > own_priority || self.rebalance_target == Some(*id))
     }
 
-    /// Why a candidate that asks for the VIP doesn't get it now.
+    /// Why a candidate that asks for the VIP doesn't get it now; `None` if it does.
     fn objection(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
         let is_better = vip.effective_priority > self.own.priority_to_exceed;
         if !is_better && self.rebalance_target != Some(*id) {
@@ -199,8 +207,8 @@ impl<'a> Choice<'a> {
         })
     }
 
-    /// These limit only the moves to a node that has recovered, and not those after the holder's
-    /// own priority has dropped.
+    /// Why a failback to a node that has recovered has to wait. These limits don't apply to a move
+    /// after the holder's own priority has dropped.
     fn objection_to_failback(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
         let own = self.own;
         let Context { node, now, .. } = *self.context;
@@ -216,8 +224,9 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a member would soon take the VIP from `successor`: it is late, or may not know this
-    /// node's new hold yet.
+    /// Whether a member with a higher priority than `successor` would soon take the VIP from it, so
+    /// that the VIP would move twice. Such a member doesn't ask for the VIP yet because it is late,
+    /// or because it may not know of this node's new hold.
     fn expects_node_above(&self, successor: &VipAdvertisement) -> bool {
         let Context {
             members, node, now, ..
@@ -234,8 +243,9 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// Why an eligible node holds a VIP or doesn't, by what it and the holder advertise. With the
-/// seconds of [`Objection`]. `best_priority` is the highest one among the eligible nodes.
+/// Why an eligible node holds a VIP or doesn't, derived from what it and the holder advertise. Also
+/// returns the remaining seconds of a delayed failback, or 0. `best_priority` is the highest
+/// priority among the eligible nodes.
 pub(crate) fn reason_of(
     id: MemberId,
     vip: &VipAdvertisement,

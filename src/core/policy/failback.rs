@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{MemberId, Time};
 
-/// Failbacks without a delay.
+/// How many failbacks to a node happen without a delay.
 const UNDAMPED: u32 = 3;
 const FIRST_DELAY: Duration = Duration::from_secs(30);
-/// The first delay after a failback that the member didn't take.
+/// The first delay before a failback is tried again, if the member didn't take the VIP.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LONGEST_DELAY: Duration = Duration::from_secs(600);
-/// After this time without a failback the count starts again.
+/// After this time without a failback to a node, its count of failbacks starts again.
 const RESET_AFTER: Duration = Duration::from_secs(2 * 600);
 
 /// A holder's record of its failbacks of one VIP.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Damping {
-    /// All members that have held the VIP.
+    /// The failbacks to each member that has held the VIP.
     members: BTreeMap<MemberId, Failbacks>,
 }
 
@@ -35,12 +35,12 @@ pub struct Damping {
 struct Failbacks {
     count: u32,
     latest: Time,
-    /// The member has held the VIP since the latest one.
+    /// The member has held the VIP since the latest failback to it.
     taken: bool,
 }
 
 impl Damping {
-    /// `member` holds the VIP. Giving it the VIP again later is a failback.
+    /// Records that `member` holds the VIP. Giving it the VIP again later is a failback.
     pub(super) fn record_holder(&mut self, member: MemberId, now: Time) {
         let first = Failbacks {
             count: 0,
@@ -50,7 +50,8 @@ impl Damping {
         self.members.entry(member).or_insert(first).taken = true;
     }
 
-    /// This holder gives the VIP to `member`.
+    /// Records that this holder gives the VIP to `member`. That counts as a failback if the member
+    /// has had it before.
     pub(super) fn record_hand_over(&mut self, member: MemberId, now: Time) {
         let Some(known) = self.members.get_mut(&member) else {
             return self.record_holder(member, now);
@@ -72,7 +73,7 @@ impl Damping {
         self.members.retain(|id, _| keep(*id));
     }
 
-    /// When the next delay ends.
+    /// When the next delay of a failback ends.
     pub(super) fn deadline(&self, now: Time) -> Option<Time> {
         let members = self.members.keys();
         members

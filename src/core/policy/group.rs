@@ -15,12 +15,14 @@ use super::candidate::{Candidate, Group};
 use crate::model::{LinkState, MemberId, VipId};
 use crate::node::Context;
 
-/// Gives each VIP of a group the state of that group. Each VIP comes with its holder.
+/// Combines the states of the VIPs of each group, and stores the result in each of them. Each VIP
+/// comes with its present holder.
 pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Context<'_>) {
     let mut groups: BTreeMap<Option<VipId>, Group> = BTreeMap::new();
     for (vip, holder) in &vips {
         let group = groups.entry(vip.settings.leader).or_default();
-        // A VIP that is just being added must not move the others.
+        // A VIP that a reload has just added has no state of its interface yet. That must not make
+        // the node ineligible for the rest of the group.
         let has_obstacle = vip.link.is_some() && vip.host_obstacle(context).is_some();
         group.has_obstacle |= has_obstacle || vip.hold_down_at(context.now).is_some();
         group.is_partial |= vip.link == Some(LinkState::Partial);

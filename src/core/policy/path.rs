@@ -22,50 +22,52 @@ use crate::guard::count_recent;
 use crate::model::{Abilities, Holder, PathFailure, Time, Verdict, VipId, VipSettings};
 use crate::node::Context;
 
-/// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's
-/// ports again.
+/// How long the path checks have to fail before the holder hands the VIP over. Meanwhile the nodes
+/// check each other's ports again.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// The time before a hand-over for a VIP with `notify`, whose repeated command can repair the path,
-/// and for one that a router has to find.
+/// How long the path checks have to fail before a hand-over, for a VIP with `notify` or a route. A
+/// repeated command may repair the path, and a router needs time to learn the route.
 const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// The time before a hand-over for such a VIP, until the first success of a hold. A cloud provider
-/// can need this time to move an address.
+/// How long the path checks of a VIP with `notify` or a route have to fail before a hand-over, if
+/// none has succeeded during this hold. A cloud provider can need this long to move an address.
 const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
-/// Ports that have been closed for this long before the checks through the VIP fail are not the
-/// cause. It is longer than one of these checks.
+/// A port that was already closed this long before the path checks through the VIP began to fail is
+/// not the cause of that failure. The time is longer than one of these checks.
 const UNRELATED_TIME: Duration = Duration::from_secs(10);
-/// A fault that ends with each hand-over and then follows the VIP moves it from one node no more
-/// often than this.
+/// Failed path checks move a VIP from one node at most `MAX_HAND_OVERS` times in
+/// `HAND_OVER_PERIOD`. Otherwise a fault that follows the VIP to each new holder would move it for
+/// ever.
 const MAX_HAND_OVERS: usize = 3;
 const HAND_OVER_PERIOD: Duration = Duration::from_secs(300);
 
-/// The path checks of one VIP, as far as they concern this node. Those of a group all count for its
-/// leader.
+/// This node's policy state for the path checks of one VIP. The checks of all VIPs of a group count
+/// for its leader.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Path {
-    /// The hold that this node checks, and the result.
+    /// The holder whose path this node checks, and this node's verdict on it.
     #[serde(skip)]
     pub(crate) view: Option<(Holder, Verdict)>,
-    /// Set when this node has handed the VIP over because of the checks.
+    /// Set when this node has handed the VIP over because it failed the path checks.
     pub(crate) failure: Option<PathFailure>,
-    /// Since when all checks of this node's hold fail.
+    /// Since when the other nodes' path checks of this node's hold all fail.
     #[serde(skip)]
     pub(crate) fails_since: Option<Time>,
-    /// A check of this node's hold has succeeded.
+    /// A path check of this node's present hold has succeeded.
     has_succeeded: bool,
-    /// This node was worse than another at the hand-over or after it, so the end of its fault can
-    /// be seen.
+    /// This node served clients worse than another, at or after its hand-over. When that ends, its
+    /// fault is over, and `failure` is cleared.
     was_worse: bool,
-    /// Since when a port at this node's own address is closed.
+    /// Since when other nodes find a port closed at this node's own address.
     #[serde(skip)]
     closed_since: Option<Time>,
     hand_overs: Vec<Time>,
 }
 
 impl Path {
-    /// `term` is that of this node's hold, if it has one. `holder` is another node that holds the
-    /// VIP. `is_worse`: by `comparison`.
+    /// Updates the state from the members' path checks. `term` is that of this node's hold, if it
+    /// has one. `holder` is another node that holds the VIP. `is_worse` is true if `comparison`
+    /// finds that this node serves clients worse than another.
     pub(super) fn update(
         &mut self,
         vip: VipId,
@@ -83,7 +85,8 @@ impl Path {
         let has_closed_port = node.paths.abilities.has_closed_port();
         self.closed_since = has_closed_port.then(|| self.closed_since.unwrap_or(now));
         let verdict = term.map_or(Verdict::Unknown, |term| {
-            // At rest, this saves a search among all members.
+            // If a check has succeeded and no member reports a failure, skip the search through all
+            // members. That is the usual case.
             let is_unchanged = self.has_succeeded && !members.has_failed_path(vip);
             if is_unchanged {
                 Verdict::Up
@@ -94,7 +97,8 @@ impl Path {
         self.has_succeeded |= verdict == Verdict::Up;
         let fails = verdict == Verdict::Down && !node.paths.clients.is_full;
         self.fails_since = fails.then(|| self.fails_since.unwrap_or(now));
-        // Only a node that has handed over needs to know how the next holder fares.
+        // After this node has handed the VIP over, watch the checks of the next holder. If they
+        // succeed, the move has helped.
         let next = self.failure.and(holder);
         let verdicts = next.map(|holder| {
             [
@@ -110,7 +114,8 @@ impl Path {
         }
     }
 
-    /// This node's own result for a hold.
+    /// The verdict of this node's own path checks of `holder`; `Unknown` if it doesn't check that
+    /// hold.
     pub(crate) fn verdict_on(&self, holder: Option<Holder>) -> Verdict {
         self.view
             .filter(|(checked, _)| Some(*checked) == holder)
@@ -122,13 +127,15 @@ impl Path {
         self.has_succeeded = false;
     }
 
-    /// Allows further hand-overs. A reload does that, too: it may have switched the checks off, so
-    /// that none will ever succeed.
+    /// Marks this node's path failure as avoided, which allows further hand-overs in the cluster. A
+    /// reload calls this, too: it may have switched the checks off, so that none would ever
+    /// succeed.
     pub(super) fn resolve(&mut self) {
         self.failure = self.failure.and(Some(PathFailure::Avoided));
     }
 
-    /// When this holder may hand the VIP over, if the checks continue to fail.
+    /// When this holder may hand the VIP over if the path checks continue to fail; `None` if they
+    /// don't fail.
     pub(super) fn due_at(&self, settings: &VipSettings) -> Option<Time> {
         let patience = match (
             settings.has_notify || settings.is_routed,
@@ -141,8 +148,8 @@ impl Path {
         Some(self.fails_since? + patience)
     }
 
-    /// Whether this holder fails the checks, and no earlier holder has handed over for the same
-    /// fault.
+    /// Whether this holder has failed the path checks for long enough, and no earlier holder has
+    /// already handed over for the same fault.
     pub(super) fn needs_successor(&self, settings: &VipSettings, context: &Context<'_>) -> bool {
         let Context { now, members, .. } = *context;
         let mut failures = members
@@ -152,7 +159,7 @@ impl Path {
             && failures.all(|failure| failure == PathFailure::Avoided)
     }
 
-    /// Whether this node is below its limit of hand-overs.
+    /// Whether this node is below its limit of hand-overs for failed path checks.
     pub(super) fn may_hand_over(&self, now: Time) -> bool {
         self.hand_overs
             .iter()
@@ -161,8 +168,9 @@ impl Path {
             < MAX_HAND_OVERS
     }
 
-    /// Whether the fault of this holder shows on a candidate, too. A firewall that has always
-    /// admitted only the VIP shows nothing.
+    /// Whether a candidate has the same fault as this holder: the same ports are closed on both,
+    /// and they closed on the holder about when its path checks began to fail. Ports that have long
+    /// been closed, as behind a firewall that admits only the VIP, don't count.
     pub(super) fn is_shared_with(&self, other: &Abilities, context: &Context<'_>) -> bool {
         let is_cause = self
             .closed_since

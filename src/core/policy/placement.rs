@@ -11,7 +11,7 @@ use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
 use crate::node::Context;
 
-/// A spread VIP on this node.
+/// A VIP with `placement = "spread"`: this node's candidacy for it, and its election.
 type Spread<'a> = (&'a Candidate, &'a Election);
 
 /// How many of the spread VIPs a member holds.
@@ -20,7 +20,7 @@ struct Share {
     member: MemberId,
     held: usize,
     preempts: bool,
-    /// An operator has moved all of them there.
+    /// An operator has moved all of the member's VIPs there, so it gives none away.
     keeps_all: bool,
 }
 
@@ -95,7 +95,8 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
             })
         });
         let target = receiver(giver, &shares.collect::<Vec<_>>())?;
-        // Of all VIPs that can move there, the one goes that has the target highest in its order.
+        // Of all VIPs that can move to the target, choose the one whose own order of nodes ranks
+        // the target highest.
         let movable = held.iter().filter(|vip| can_move_to(vip, target, context));
         Some((
             movable

@@ -8,7 +8,7 @@
 use crate::model::{ADDRESS_OWNER, Weight};
 use crate::services::CheckResult;
 
-/// This node's part in the election of a VIP's holder.
+/// This node's effective priority for a VIP, and whether what it tracks lets it hold the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidacy {
     /// 1 to 254, or 255 for the address owner.
@@ -20,9 +20,9 @@ pub struct Candidacy {
 /// How a tracked service or check affects a node's candidacy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contribution {
-    /// Is added to the priority.
+    /// These points are added to the priority. They can be negative.
     Points(i32),
-    /// Makes the node ineligible (keepalived's FAULT).
+    /// The node is ineligible (keepalived's FAULT).
     Ineligible,
 }
 
@@ -59,7 +59,8 @@ impl Weight {
         )
     }
 
-    /// The contribution of a file with this number.
+    /// The contribution of a tracked file that contains `number`: the number times the weight, as
+    /// with keepalived's `track_file`.
     pub fn multiplied_by(self, number: i16) -> Contribution {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));

@@ -17,10 +17,11 @@ use crate::model::{
 #[serde(default)]
 pub struct Backend {
     settings: BackendSettings,
-    /// Never empty.
+    /// The backend's addresses that are in use. Never empty: a name without an address has one
+    /// endpoint without an address.
     endpoints: Vec<Endpoint>,
-    /// What the latest lookup has found, while it is not known whether one of these endpoints is
-    /// up. Until then clients use the earlier ones. Otherwise empty.
+    /// The addresses that the latest DNS lookup has found, until their health checks have a
+    /// verdict. Meanwhile clients still use `endpoints`. Empty at all other times.
     next_endpoints: Vec<Endpoint>,
     /// Why the latest lookup of the name has failed. The last known addresses stay in use.
     pub(super) lookup_failure: Option<String>,
@@ -32,14 +33,15 @@ pub struct Backend {
     weight: Option<u16>,
 }
 
-/// What an operator override changes.
+/// The effect of an operator override on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdminChange {
-    /// The distribution of new connections.
+    /// Only the distribution of new connections changes.
     Pools,
-    /// The distribution of new connections, and the health checks stop.
+    /// Maintenance begins: the distribution of new connections changes, and the health checks stop.
     PauseChecks,
-    /// The backend's health is unknown, and its health checks start again at once.
+    /// Maintenance ends: the backend's health is unknown, and its health checks start again at
+    /// once.
     ResumeChecks,
 }
 
@@ -53,8 +55,8 @@ impl Backend {
         }
     }
 
-    /// Applies new settings. The health stays, except that a backend that was up is unchecked at
-    /// another address.
+    /// Applies new settings. The backend keeps its health unless its address changes. At a new
+    /// address a backend that was up is unchecked, and one that was down needs `rise` successes.
     pub(super) fn reload(&mut self, settings: &BackendSettings, me: MemberId) {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
@@ -75,7 +77,8 @@ impl Backend {
                 endpoint.advice = Advice::default();
             }
         }
-        // The other members may have another order of backends until they have reloaded, too.
+        // Members send their verdicts as a list in the order of their configuration. That order may
+        // differ until they have reloaded, too, so drop their verdicts.
         self.views = Views::default();
         self.views.record(me, self.verdict());
     }
@@ -83,16 +86,17 @@ impl Backend {
     /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses
     /// keep their state. Returns the verdicts before and after if the backend's use changes.
     ///
-    /// A new address needs `rise` successes: it can be a former primary that has not learned its
-    /// role yet. The first result decides only for an unchecked backend, and for one that moves
-    /// while it is up and would be down meanwhile.
+    /// A new address needs `rise` successes, because it can be a former primary database that has
+    /// not learned its new role yet. In two cases the first result decides instead: the backend is
+    /// still unchecked, or it is up and loses all its healthy addresses, so that it would be down
+    /// meanwhile.
     pub fn resolve(
         &mut self,
         name: &str,
         addresses: &[ResolvedAddress],
         me: MemberId,
     ) -> Option<VerdictChange> {
-        // After a reload the name can be another one.
+        // Ignore a late result for a name that a reload has replaced.
         let is_current =
             matches!(&self.settings.address, BackendAddress::Name(current) if current == name);
         if !is_current || addresses.is_empty() {
@@ -135,7 +139,7 @@ impl Backend {
         now: Time,
     ) -> Option<VerdictChange> {
         if self.admin == AdminState::Maint {
-            // The check began before the maintenance.
+            // Ignore the result of a check that began before the maintenance.
             return None;
         }
         let slow_start = self.settings.slow_start;
@@ -193,7 +197,8 @@ impl Backend {
         endpoints.for_each(|endpoint| endpoint.record_failure(failure));
     }
 
-    /// Makes a change, and returns the verdicts before and after it if the backend's use changes.
+    /// Applies `change`, and switches to newly resolved addresses once they have a verdict. Returns
+    /// the backend's verdicts before and after if anything has changed that affects its clients.
     fn change(&mut self, me: MemberId, change: impl FnOnce(&mut Self)) -> Option<VerdictChange> {
         let uses = |backend: &Self| -> Vec<_> {
             let is_ready = backend.admin == AdminState::Ready;
@@ -227,8 +232,8 @@ impl Backend {
         })
     }
 
-    /// Ejects an endpoint after a failed connection, until its next successful health check.
-    /// Returns `false` if that changes nothing.
+    /// Ejects an endpoint after a client's connection to it has failed: other backends are
+    /// preferred until its next successful health check. Returns `false` if that changes nothing.
     pub fn eject(&mut self, address: SocketAddr) -> bool {
         // In maintenance there are no health checks, so the endpoint would stay ejected.
         if self.admin == AdminState::Maint {
@@ -263,8 +268,8 @@ impl Backend {
             self.change(me, |backend| {
                 backend.all_endpoints().for_each(Endpoint::reset_health);
             });
-            // A running node doesn't have to wait for the first check, as with a backend that a
-            // reload has added.
+            // Count the backend as checked, so that a running node stays ready without waiting for
+            // the first result. A backend that a reload adds is treated in the same way.
             self.set_round_complete(true);
         }
         Some(match (was_maint, is_maint) {
@@ -274,7 +279,8 @@ impl Backend {
         })
     }
 
-    /// Continues the slow start of its endpoints. Returns whether the share of one has changed.
+    /// Advances the slow start of the backend's endpoints. Returns whether the share of one has
+    /// changed.
     pub fn continue_slow_start(&mut self, now: Time) -> bool {
         let slow_start = self.settings.slow_start;
         let changes = self
@@ -291,14 +297,15 @@ impl Backend {
             .min()
     }
 
-    /// Sets whether every endpoint counts as checked in the current round.
+    /// Sets whether every endpoint counts as checked in the current round of health checks. A node
+    /// needs a complete round before it may hold VIPs.
     pub(super) fn set_round_complete(&mut self, is_complete: bool) {
         self.all_endpoints()
             .for_each(|endpoint| endpoint.checked_in_round = is_complete);
     }
 
-    /// Whether every endpoint has been checked since the round started. In maintenance there are no
-    /// checks.
+    /// Whether every endpoint has been checked since the current round of health checks started.
+    /// Always true in maintenance, which has no checks.
     pub(super) fn is_round_complete(&self) -> bool {
         self.admin == AdminState::Maint
             || self
@@ -333,13 +340,13 @@ impl Backend {
         &self.endpoints
     }
 
-    /// Whether the backend's addresses follow from a name.
+    /// Whether the backend is configured by a DNS name instead of an address.
     pub fn has_name(&self) -> bool {
         matches!(self.settings.address, BackendAddress::Name(_))
     }
 
-    /// Whether a health check of this address still counts. `None` stands for a name without an
-    /// address.
+    /// Whether the backend still has this address, so that a health check's result for it counts.
+    /// `None` stands for a name without an address.
     pub fn has_endpoint(&self, address: Option<SocketAddr>) -> bool {
         self.endpoints
             .iter()
@@ -352,8 +359,8 @@ impl Backend {
         verdict(&self.endpoints)
     }
 
-    /// Whether this node's verdict differs from that of `member`, and its health checks have not
-    /// confirmed it yet.
+    /// Whether this node's verdict on the backend differs from that of `member`, and rests on fewer
+    /// than `rise` or `fall` equal results.
     pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
         !self.is_confirmed() && self.views.get(member) != self.verdict()
     }
@@ -364,7 +371,7 @@ impl Backend {
             .all(|endpoint| endpoint.is_confirmed(&self.settings))
     }
 
-    /// Whether this node reaches the backend.
+    /// Whether this node reaches the backend: one of its endpoints is up and not ejected.
     pub fn is_reached(&self) -> bool {
         self.endpoints.iter().any(Endpoint::is_reached)
     }
@@ -384,13 +391,14 @@ impl Backend {
         self.verdict() == Verdict::Up && !self.endpoints.iter().any(Endpoint::accepts_connections)
     }
 
-    /// Whether the backend receives new connections as soon as its first health check succeeds.
+    /// Whether the backend waits for its first health check, and gets new connections as soon as
+    /// that succeeds.
     pub fn is_unchecked(&self) -> bool {
         self.verdict() == Verdict::Unknown && self.admin == AdminState::Ready
     }
 
-    /// The addresses that share new connections, each with its part of the backend's weight. The
-    /// parts are less than 1 together during a slow start, or if an agent asks for fewer
+    /// The addresses that share new connections, each with its fraction of the backend's weight.
+    /// The fractions add up to less than 1 during a slow start, or if an agent asks for fewer
     /// connections.
     pub fn targets(&self) -> Vec<(SocketAddr, f64)> {
         let endpoints = || {
@@ -405,8 +413,8 @@ impl Backend {
             .collect()
     }
 
-    /// The addresses that receive new connections only if all backends of the service have failed:
-    /// those with a lower priority, and then those that are up but ejected.
+    /// The addresses that get new connections only if no other backend of the service can take
+    /// them: first those with a worse SRV priority, then those that are up but ejected.
     pub fn last_resorts(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
@@ -446,7 +454,8 @@ impl Backend {
         &self.settings
     }
 
-    /// How many connections an address may have: as its agent asks, or else as configured.
+    /// The connection limit of one of the backend's addresses: the one that its agent has set, or
+    /// else the configured one. `None` for no limit.
     pub(super) fn max_connections(&self, address: SocketAddr) -> Option<usize> {
         let endpoint = self
             .endpoints
@@ -483,7 +492,8 @@ impl Backend {
     }
 }
 
-/// Up if one endpoint is up, down if all are.
+/// The verdict of a backend with these endpoints: up if one is up, down if all are down, and
+/// otherwise unknown.
 fn verdict(endpoints: &[Endpoint]) -> Verdict {
     let is_one = |verdict| {
         endpoints
@@ -528,7 +538,7 @@ mod tests {
         Time::ZERO + Duration::from_secs(seconds)
     }
 
-    /// What a lookup finds, as host, priority and share of each address.
+    /// The result of a DNS lookup. Each address is given as host number, priority and share.
     fn resolved(addresses: &[(u8, u16, u16)]) -> Vec<ResolvedAddress> {
         let resolved = |(host, priority, share): &_| ResolvedAddress {
             address: address(*host),

@@ -20,25 +20,27 @@ pub struct Endpoint {
     pub(super) share: u16,
     health: Health,
     pub(super) advice: Advice,
-    /// A connection has failed since the last successful health check.
+    /// A client's connection has failed since the last successful health check, so other endpoints
+    /// are preferred.
     ejected: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
-    /// Why the latest failed health check has failed, or why the agent reports it as down.
+    /// Why the latest failed health check has failed, or why the agent reports the endpoint as
+    /// down.
     failure: Option<Box<CheckFailure>>,
-    /// How many health checks in a row have had that result.
+    /// How many health checks in a row have had the same result as the last one.
     equal_results: u32,
-    /// A health check has ended since the current round started.
+    /// A health check of this endpoint has ended since the current round of checks started.
     pub(super) checked_in_round: bool,
-    /// The endpoint begins with a small share when it is up the next time.
+    /// The next time that the endpoint comes up, it begins with a slow start.
     is_cold: bool,
     /// How many of the [`STEPS`] of its slow start the endpoint has reached.
     step: u32,
-    /// When the next step is due.
+    /// When the next step of the slow start is due.
     next_step_at: Option<Time>,
 }
 
-/// The share of an endpoint grows to its full size in this many equal steps.
+/// In a slow start, the share of an endpoint grows to its full size in this many equal steps.
 const STEPS: u32 = 10;
 
 impl Default for Endpoint {
@@ -62,7 +64,7 @@ impl Default for Endpoint {
 }
 
 impl Endpoint {
-    /// The first endpoint of a backend.
+    /// The only endpoint of a new backend. It has no address yet if the backend has a DNS name.
     pub(super) fn new(settings: &BackendSettings) -> Self {
         let address = match settings.address {
             BackendAddress::Fixed(address) => Some(address),
@@ -75,7 +77,7 @@ impl Endpoint {
         }
     }
 
-    /// This endpoint with the latest result of the lookup.
+    /// Returns this endpoint with the address, priority and share that a DNS lookup has found.
     pub(super) fn resolved(
         self,
         ResolvedAddress {
@@ -128,14 +130,15 @@ impl Endpoint {
         }
     }
 
-    /// Why the endpoint is down. `None` if it isn't, or if no check of it has failed yet.
+    /// Why the endpoint is down. `None` if it isn't down, or if no check of it has failed yet.
     pub fn failure(&self) -> Option<&CheckFailure> {
         self.failure
             .as_deref()
             .filter(|_| self.verdict() == Verdict::Down)
     }
 
-    /// Whether one more such result would change nothing.
+    /// Whether another health check with this result would change nothing, so that it needn't be
+    /// recorded.
     pub(super) fn is_unchanged_by(
         &self,
         failure: Option<&CheckFailure>,
@@ -160,7 +163,7 @@ impl Endpoint {
         self.step != before
     }
 
-    /// When the share grows next.
+    /// When the next step of the slow start is due; `None` without a slow start.
     pub(super) fn next_step_at(&self) -> Option<Time> {
         self.next_step_at
     }
@@ -175,16 +178,16 @@ impl Endpoint {
         self.health.set_thresholds(rise, fall);
     }
 
-    /// The earlier results no longer apply.
+    /// Forgets the results of all earlier health checks.
     pub(super) fn reset_health(&mut self) {
         self.health.reset();
         self.ejected = false;
         self.set_cold();
     }
 
-    /// The endpoint is down until it has passed `rise` health checks. The successes of the
-    /// endpoints that it replaces count, or a name that has another address at each lookup would
-    /// never be up again.
+    /// Marks the endpoint as down until it has passed `rise` health checks. The successes of the
+    /// endpoints that it replaces count towards that. Otherwise a name that has another address at
+    /// each lookup would never be up again.
     pub(super) fn require_rise<'e>(&mut self, replaced: impl IntoIterator<Item = &'e Self>) {
         self.health.set_down(
             replaced
@@ -200,7 +203,8 @@ impl Endpoint {
         self.is_cold = true;
     }
 
-    /// How much of its share the endpoint gets. This depends on its slow start and on its agent.
+    /// The factor by which slow start and agent scale the endpoint's share of new connections.
+    /// Normally 1.
     pub(super) fn part(&self) -> f64 {
         f64::from(self.step) / f64::from(STEPS) * f64::from(self.advice.percent) / 100.0
     }
@@ -238,8 +242,9 @@ impl Endpoint {
         self.verdict() == Verdict::Up && !self.ejected
     }
 
-    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed.
-    /// Every node with these results has the same verdict.
+    /// Whether the latest `rise` health checks have all succeeded, or the latest `fall` have all
+    /// failed. Then the verdict doesn't depend on when this node began to check, so every node with
+    /// these results has the same one.
     pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
         self.equal_results
             >= if self.last_check_failed {

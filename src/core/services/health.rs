@@ -73,7 +73,8 @@ impl Health {
         self.verdict() != before
     }
 
-    /// Whether one more such result would leave the state as it is.
+    /// Whether another result of this kind would change neither the verdict nor the count of
+    /// results in a row.
     pub(super) fn is_steady(&self, success: bool) -> bool {
         self.state
             == if success {
@@ -94,12 +95,13 @@ impl Health {
         self.state = State::Unknown;
     }
 
-    /// Sets the verdict to `Down`, with this many of the `rise` successes.
+    /// Sets the verdict to `Down`, and counts `successes` towards the `rise` successes that make it
+    /// `Up`.
     pub(super) fn set_down(&mut self, successes: u32) {
         self.state = State::Down { successes };
     }
 
-    /// How many of the `rise` successes are there. 0 unless the verdict is `Down`.
+    /// How many successes in a row count towards `rise` so far. 0 unless the verdict is `Down`.
     pub(super) fn successes(&self) -> u32 {
         if let State::Down { successes } = self.state {
             successes

@@ -45,28 +45,32 @@ pub struct Service {
     healthy_before_reload: Option<bool>,
     /// When a health check last reached a usable backend.
     reached_at: Option<Time>,
-    /// Copies of the core share the list until a backend changes.
+    /// The backends, in the file's order. Snapshots of the core share this list until a backend
+    /// changes.
     backends: Arc<Vec<Backend>>,
     #[serde(skip)]
     tally: Tally,
-    /// The backends whose check has not ended since clients have ejected the last one.
+    /// When failed client connections have ejected the last usable backend, the backends are
+    /// checked at once. These are the ones whose results are still missing.
     #[serde(skip)]
     awaited_checks: BTreeSet<BackendId>,
     #[serde(skip)]
     check_interval: Duration,
 }
 
-/// Whether a node has lost all backends of a service, the worst last.
+/// Whether a node has lost all backends of a service, and how surely. The variants are ordered from
+/// the best case to the worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     /// The node has a usable backend, or no results yet.
     None,
     /// Operators have taken all backends out of use, for all nodes.
     ByOperator,
-    /// Clients' connections have ejected the last backend, and the checks that follow have not
-    /// ended.
+    /// Failed client connections have ejected the last usable backend, and the health checks that
+    /// should confirm this have not ended.
     Suspected,
-    /// All backends are down or have failed these checks, or the service doesn't listen.
+    /// All backends are down, or are ejected and have been checked since, or the service doesn't
+    /// listen.
     Certain,
 }
 
@@ -85,8 +89,8 @@ impl Service {
         service
     }
 
-    /// A service that a reload adds to a running node. With `round_complete` the node does not wait
-    /// for its checks.
+    /// A service that a reload adds to a running node. With `round_complete` its backends count as
+    /// checked, so that the node stays ready.
     pub fn added(settings: &ServiceSettings, listening: bool, round_complete: bool) -> Self {
         let mut service = Self {
             listening,
@@ -97,8 +101,8 @@ impl Service {
         service
     }
 
-    /// Applies new settings. Backends keep their state, except those that have another address. A
-    /// complete round of health checks stays complete.
+    /// Applies new settings. Backends keep their state, except those whose address changes. A
+    /// complete round of health checks stays complete, so that the node stays ready.
     fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let healthy = self.is_healthy();
         let round_complete = self.is_round_complete();
@@ -141,8 +145,8 @@ impl Service {
             .for_each(|backend| self.tally.add(backend));
     }
 
-    /// Changes the backend at `position`. Every change goes through here, so that the tally stays
-    /// true.
+    /// Changes the backend at `position`. Every change has to use this function, which keeps the
+    /// service's counts of backends (`tally`) up to date.
     fn change_backend<T>(&mut self, position: usize, change: impl FnOnce(&mut Backend) -> T) -> T {
         let backend = &mut Arc::make_mut(&mut self.backends)[position];
         self.tally.remove(backend);
@@ -206,7 +210,7 @@ impl Service {
     }
 
     /// Whether another member reaches a backend that operators have not taken out of use. `None` if
-    /// it has no results.
+    /// that member has reported no verdicts.
     pub fn is_reached_by(&self, member: MemberId) -> Option<bool> {
         let verdict = |backend: &Backend| backend.views.get(member);
         let is_reached = |b: &Backend| b.admin() == AdminState::Ready && verdict(b) == Verdict::Up;
@@ -217,7 +221,8 @@ impl Service {
         has_results.then(|| self.backends.iter().any(is_reached))
     }
 
-    /// Starts a new round of health checks.
+    /// Starts a new round of health checks: each backend has to be checked again before the round
+    /// is complete.
     pub fn start_round(&mut self) {
         self.change_backends(|backend| backend.set_round_complete(false));
     }

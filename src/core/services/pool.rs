@@ -21,7 +21,7 @@ pub type Pools = BTreeMap<ServiceId, Pool>;
 pub struct Pool {
     /// How the backends share the connections.
     pub balance: Balance,
-    /// Share the connections by weight. A target with weight 0 receives none.
+    /// The addresses that share the connections by weight. A target with weight 0 receives none.
     pub targets: Vec<Target>,
     /// Backends whose health checks succeed although clients' connections to them failed. They are
     /// used in this order, without weights, while no target can take a connection.
@@ -31,23 +31,24 @@ pub struct Pool {
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// Open connections to these addresses are closed, because the backend is down or a replaced
-    /// backup.
+    /// Open connections to these addresses are closed: the backend is down, or it is a backup and
+    /// an earlier backend has returned.
     pub closed: Vec<SocketAddr>,
-    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected
-    /// beside a usable one.
+    /// The addresses at which UDP sessions may stay. That excludes addresses that are down or in
+    /// maintenance, and ejected ones while another one is usable.
     pub alive: Vec<SocketAddr>,
     /// Open connections are also closed when their address leaves `alive`. After a reload or a
     /// lookup has removed an address, no health check would notice that it is down.
     pub closes_lost: bool,
-    /// How long the health checks may need to replace the backends in use by another one. A client
-    /// that these don't accept tries again for so long. Zero if there is no other backend.
+    /// How long the health checks may need to mark the backends in use as down, so that another one
+    /// replaces them. The proxy retries a client's connection for that long. Zero if there is no
+    /// other backend.
     pub verdict_time: Duration,
 }
 
 impl Pool {
-    /// The backends that a new client may be sent to. With `first`, those after a backend without a
-    /// limit get none.
+    /// The backends that a new client may be sent to. With `balance = "first"`, the list ends with
+    /// the first backend that has no connection limit.
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
         let mut in_use = BTreeSet::new();
         for target in self.targets.iter().chain(&self.fallback) {
@@ -71,15 +72,16 @@ pub struct Target {
     pub weight: u16,
     /// How many connections this address may have at once, over all workers. `None` means no limit.
     pub max_connections: Option<usize>,
-    /// The header with the client's address, if the backend expects one.
+    /// The version of the PROXY protocol header, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
     /// The first health check has no result yet. The target gets no connection, and the clients
-    /// that belong to it wait. An unspecified address stands for a name that is not resolved yet.
+    /// that a sticky balancing method assigns to it wait. An unspecified address stands for a name
+    /// that is not resolved yet.
     pub is_unchecked: bool,
 }
 
 impl Target {
-    /// A target without a limit.
+    /// A checked target without a connection limit or a PROXY header.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
         Self {
             backend,
@@ -93,8 +95,8 @@ impl Target {
 }
 
 impl Service {
-    /// The backends that get clients together, in the order of their use: all that are no backups,
-    /// and then each backup on its own.
+    /// The groups of backends that get clients together, in the order of their use: first all
+    /// regular backends, and then each backup on its own.
     fn groups(&self) -> impl Iterator<Item = Vec<&Backend>> {
         let (backups, others): (Vec<_>, Vec<_>) = self
             .backends()
@@ -103,9 +105,9 @@ impl Service {
         std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
     }
 
-    /// Uses the first group with a backend that is up or unchecked. An ejected backend is still up: a
-    /// client that went to a backup after one failed connection would stay there, and a database would
-    /// have two writers.
+    /// Builds the pool from the first group that has a backend that is up or unchecked. A backend
+    /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
+    /// backup and stay there, and a database would have two writers.
     pub(crate) fn pool(&self, settings: &ServiceSettings) -> Pool {
         let balance = settings.balance;
         let mut groups = self.groups();
@@ -123,7 +125,8 @@ impl Service {
             .flatten()
             .filter(|_| has_returned)
             .flat_map(Backend::endpoints);
-        // One server can be both a backup and another backend, with different checks.
+        // One server can be configured both as a backup and as another backend, with different
+        // checks. Don't close its connections while it is in use.
         let replaced = replaced
             .filter_map(Endpoint::address)
             .filter(|address| in_use().all(|target| target.address != *address));
@@ -140,8 +143,9 @@ impl Service {
             .filter(|backend| backend.admin() == AdminState::Ready)
             .peekable();
         let checked = backends().filter(|backend| backend.admin() != AdminState::Maint);
-        // Only one session per second learns of a closed port. The others leave an ejected address too,
-        // if there is another one.
+        // When a UDP backend's port is closed, only one session per second gets the ICMP error,
+        // which ejects the address. So the other sessions leave an ejected address too, if there is
+        // another one.
         let is_ejected =
             |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
         let leaves_ejected =
@@ -164,8 +168,8 @@ impl Service {
         }
     }
 
-    /// See [`Pool::verdict_time`]. A backend that is down counts as another one, because a replica is
-    /// down until it replaces its primary.
+    /// Calculates [`Pool::verdict_time`]. Even a backend that is down counts as a possible
+    /// replacement, because a database replica fails its check until it is promoted.
     fn verdict_time(&self, pool: &Pool) -> Duration {
         let in_use = pool.backends_in_use();
         let (used, others): (Vec<_>, Vec<_>) = self
@@ -181,8 +185,8 @@ impl Service {
         times.max().unwrap_or_default()
     }
 
-    /// Whether a service with one writer has another one on `holder` than on this node. `false` while
-    /// either is unknown.
+    /// For a service with one writer: whether `holder` sends clients to another group of backends
+    /// than this node would. `false` while either node lacks a verdict.
     pub(crate) fn has_other_writer(&self, settings: &ServiceSettings, holder: MemberId) -> bool {
         if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
             return false;
@@ -217,7 +221,8 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
             ..Target::new(settings.id, address, backend.weight())
         };
         let parts = match settings.address {
-            // There is no check to wait for. The first clients take their turns in the file's order.
+            // The backend has no health check to wait for. Use it at once, so that the first
+            // clients go to the backends in the file's order.
             BackendAddress::Fixed(address) if settings.has_no_check && backend.is_unchecked() => {
                 vec![(address, 1.0, false)]
             }
@@ -246,11 +251,11 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
     }
 }
 
-/// The addresses of a backend, each with its part of the weight and whether it is unchecked.
+/// The addresses of a backend, each with its fraction of the weight and whether it is unchecked.
 ///
-/// With `first` and `source` each client belongs to one address. Unchecked addresses keep their
-/// places there, so that the order of the checks' results changes nothing. With `first` an ejected
-/// address keeps its place, too.
+/// With `balance = "first"` or `"source"` each client belongs to one address. Unchecked addresses
+/// stay in the list then, so that it doesn't matter which check ends first. With `"first"` an
+/// ejected address stays in the list, too.
 fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
@@ -281,10 +286,10 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     endpoints.filter_map(part).collect()
 }
 
-/// The proxy distributes connections by whole numbers.
+/// Scales fractional weights to integers, which the proxy needs.
 fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
-    /// Has many divisors, so that a backend with two to six addresses gets exactly as many
-    /// connections as one with one address.
+    /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
+    /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
     let largest = targets
         .iter()

@@ -21,19 +21,20 @@ use crate::model::{
 pub(crate) struct Services {
     #[serde(skip)]
     me: MemberId,
-    /// In the file's order.
+    /// The services, in the file's order.
     pub(crate) list: Vec<Service>,
     pub(crate) checks: BTreeMap<CheckId, Health>,
     /// Tracked services and checks that a reload has added.
     added: Vec<Tracked>,
     #[serde(skip)]
     positions: Arc<Positions>,
-    /// All backends are checked with the next decision.
+    /// The next decision orders a health check of all backends at once.
     #[serde(skip)]
     is_check_due: bool,
 }
 
-/// The position of each service in the list, and of each backend with that of its service.
+/// An index: the position of each service in the list, and for each backend the positions of its
+/// service and of itself in that service.
 #[derive(Debug, Default)]
 struct Positions {
     services: BTreeMap<ServiceId, usize>,
@@ -72,7 +73,8 @@ impl Services {
 
     /// Applies new settings. Services and checks keep their state by id.
     pub(crate) fn reload(&mut self, settings: &Settings) {
-        // The saved state of an old daemon has none of these.
+        // After an upgrade, `self` comes from the old daemon's saved state, which has neither the
+        // node's id nor the index nor the counts of backends.
         self.me = settings.me;
         self.positions = Positions::of(&self.list);
         self.list.iter_mut().for_each(Service::count_backends);
@@ -88,7 +90,8 @@ impl Services {
         self.added = tracked
             .filter(|tracked| is_new(tracked) || self.added.contains(tracked))
             .collect();
-        // The driver opens the listeners of a new service before the reload.
+        // The driver opens the listeners of a new service before the reload. So a new service
+        // listens if all present ones do.
         let listening = self.are_listening();
         let round_complete = self.is_round_complete();
         let mut before: BTreeMap<_, _> = self
@@ -164,7 +167,7 @@ impl Services {
         report(
             id,
             self.change_backend(id, |backend| {
-                // A report can be older than the reload that has removed its agent.
+                // Ignore a late report of an agent that a reload has removed.
                 if !backend.settings().has_agent {
                     return None;
                 }
@@ -176,11 +179,12 @@ impl Services {
         );
     }
 
-    /// Ejects an address after a failed connection. A health check at once shows whether it is
-    /// down.
+    /// Ejects an address after a client's connection to it has failed, and orders a health check at
+    /// once, which shows whether it is down.
     ///
-    /// Only a holder has clients. So when they have ejected the last backend, the others are
-    /// checked again, as the other nodes do then.
+    /// If that was the service's last usable backend, all backends that still count as up are
+    /// checked. Only the holder has clients, so their failures can't be compared with other nodes.
+    /// Its health checks can.
     pub(crate) fn eject(&mut self, id: BackendId, address: SocketAddr, effects: &mut Effects) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             effects.push(Output::PoolsChanged);
@@ -206,8 +210,8 @@ impl Services {
         }
     }
 
-    /// Records another member's verdicts. Where they differ from this node's, the backend is
-    /// checked at once.
+    /// Records another member's verdicts on a service's backends. A backend is checked at once if
+    /// its new verdict differs from this node's.
     pub(crate) fn record_views(
         &mut self,
         member: MemberId,
@@ -273,7 +277,8 @@ impl Services {
             .min()
     }
 
-    /// Checks all backends with the next decision: once, also if each of many VIPs asks for it.
+    /// Lets the next decision order a health check of all backends. That happens once, however many
+    /// VIPs ask for it.
     pub(crate) fn request_checks(&mut self) {
         self.is_check_due = true;
     }
@@ -323,18 +328,19 @@ impl Services {
         }
     }
 
-    /// Whether a backend is reached, or there is none.
+    /// Whether this node reaches any backend, or has none configured.
     pub(crate) fn reaches_backend(&self) -> bool {
         self.positions.backends.is_empty()
             || self.list.iter().any(|service| service.tally.reached > 0)
     }
 
-    /// Whether a backend is down or ejected.
+    /// Whether any backend is down or ejected.
     pub(crate) fn has_failed_backend(&self) -> bool {
         self.list.iter().any(|service| service.tally.failed > 0)
     }
 
-    /// See [`Backend::has_unconfirmed_difference`].
+    /// Whether this node's verdict on any backend differs from that of `member` without being
+    /// confirmed; see [`Backend::has_unconfirmed_difference`].
     pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
         let unconfirmed = self
             .list

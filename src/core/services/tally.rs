@@ -3,24 +3,24 @@
 use super::Backend;
 use crate::model::{AdminState, Verdict};
 
-/// How many backends are in each state.
+/// How many of a service's backends are in each state. A backend can count in several fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    /// See [`Backend::is_usable`].
+    /// The backends that get new connections; see [`Backend::is_usable`].
     pub(crate) usable: usize,
-    /// See [`Backend::is_unchecked`].
+    /// The backends that wait for their first health check.
     pub(crate) unchecked: usize,
-    /// See [`Backend::is_reached`].
+    /// The backends with an address that is up and not ejected.
     pub(crate) reached: usize,
-    /// See [`Backend::has_failed`].
+    /// The backends whose addresses are all down or ejected.
     pub(crate) failed: usize,
-    /// Up, and not taken out of use by an operator.
+    /// The backends that are up, and that no operator has taken out of use.
     pub(crate) up_and_ready: usize,
-    /// Not checked since the start of the round.
+    /// The backends that have not been checked since the round of health checks started.
     pub(crate) awaited: usize,
-    /// The verdict is not confirmed by `rise` or `fall` equal results.
+    /// The backends whose verdict is not confirmed by `rise` or `fall` equal results.
     pub(crate) unconfirmed: usize,
-    /// In a slow start.
+    /// The backends that are in a slow start.
     pub(crate) starting_slowly: usize,
 }
 
@@ -29,12 +29,12 @@ impl Tally {
         self.counts_of(backend).for_each(|count| *count += 1);
     }
 
-    /// `backend` has to be in the state in which it was added.
+    /// Subtracts a backend from the counts. It has to be in the state in which it was added.
     pub(super) fn remove(&mut self, backend: &Backend) {
         self.counts_of(backend).for_each(|count| *count -= 1);
     }
 
-    /// The counts that include a backend.
+    /// The counters of the states in which a backend is.
     fn counts_of(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
             (&mut self.usable, backend.is_usable()),

@@ -18,12 +18,13 @@ use crate::event::Output;
 use crate::guard::{VipOrder, VipReport};
 use crate::model::{Cause, Time, VipId, VipState};
 
-/// The added addresses of one VIP, until they are part of it.
+/// The addresses that a reload has added to a VIP, with an election of their own, until they become
+/// part of the VIP.
 #[derive(Debug, Clone)]
 pub(crate) struct Addition {
     pub(super) addresses: Arc<[IpAddr]>,
     pub(crate) election: Election,
-    /// Why the kernel can't have the addresses.
+    /// Why the kernel can't have the added addresses; `None` if it can.
     obstacle: Option<Cause>,
     /// The guard has removed the addresses, and their votes are not returned yet.
     has_released: bool,
@@ -39,8 +40,8 @@ impl Addition {
         }
     }
 
-    /// Makes the decisions of a round. `of_vip` is the situation of the VIP itself. Returns whether
-    /// the addresses can become part of this node's hold.
+    /// Runs one round of the election for the added addresses. `of_vip` is the situation of the VIP
+    /// itself. Returns whether the addresses can now become part of this node's hold of the VIP.
     pub(super) fn update(
         &mut self,
         holds_vip: bool,
@@ -54,7 +55,8 @@ impl Addition {
             self.election.release(None, Cause::Ineligible, of_vip.now);
         }
         self.carry_out(situation.vip, outputs);
-        // The VIP's hold and fence last as long as the grants for its other addresses (R13).
+        // The VIP's hold and fence last as long as the grants for its other addresses. So the added
+        // ones may join only when their grants last as long (R13 of `PROTOCOL.md`).
         self.election.hold().is_some() && situation.granted_until() >= of_vip.granted_until()
     }
 
@@ -82,13 +84,14 @@ impl Addition {
             VipReport::Held { until, term } if term == election.term() => {
                 election.hold_confirmed(until, &situation);
             }
-            // During an acquisition this is the answer to an earlier order.
+            // A release that is reported during an acquisition belongs to an earlier order.
             VipReport::Released if election.is_acquiring() => {}
             VipReport::Released | VipReport::Expired | VipReport::Removed => {
                 election.hold_ended(Cause::GuardLost, &situation);
             }
             VipReport::Refused => {
-                // The next guard tries again.
+                // Stay ineligible until the state of the interface is reported again, as a new
+                // guard does.
                 self.obstacle = Some(Cause::AddressRefused);
                 election.hold_ended(Cause::AddressRefused, &situation);
             }
@@ -112,7 +115,8 @@ impl Addition {
         self.election.public_state() != VipState::Active && self.election.intent() == Intent::None
     }
 
-    /// No member advertises the id of an addition. So only probes and votes decide its election.
+    /// The situation for the election of the added addresses, under the VIP's second id. No member
+    /// advertises that id, so only probes and votes decide this election.
     fn situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
         Situation {
             vip: of_vip.vip.counterpart(),

@@ -37,18 +37,21 @@ use crate::model::{
     Grant, Incarnation, MemberId, RequestedAddress, Time, VipId, VoteRequest, Voters,
 };
 
-/// The time until a request without a majority's answer is repeated. It doubles up to the second
-/// value.
+/// A vote request that no majority has granted is repeated after `FIRST_RETRY`. The time doubles up
+/// to `LONGEST_RETRY`.
 const FIRST_RETRY: Duration = Duration::from_millis(2);
 const LONGEST_RETRY: Duration = Duration::from_millis(20);
 
-/// A node votes on no more addresses at once. A configuration has at most 1,000.
+/// The most addresses for which a node stores votes, which limits the memory that a peer can fill.
+/// A configuration has at most 1,000.
 const MAX_ADDRESSES: usize = 8192;
 
-/// The term in the requests for addresses that are not part of a hold yet. No resignation ends it.
+/// The term in vote requests for addresses that a reload has added, and that are not part of a hold
+/// yet. It is so high that no resignation ends their votes.
 pub(crate) const NO_TERM: u32 = u32::MAX;
 
-/// One node's part in the votes.
+/// One node's state in the majority vote: what it has promised to other nodes, and what they have
+/// granted to it.
 #[derive(Debug, Clone)]
 pub struct Quorum {
     me: MemberId,
@@ -56,34 +59,38 @@ pub struct Quorum {
     grant_time: Duration,
     /// The usual time between two requests.
     request_interval: Duration,
-    /// This node grants nothing before: promises that it made before a restart may still be valid
-    /// (R14).
+    /// This node grants no vote before this time, because promises that it made before a restart
+    /// may still be valid (R14 of `PROTOCOL.md`).
     grants_from: Time,
     addresses: BTreeMap<IpAddr, Votes>,
     /// The addresses that a reload has taken from their VIPs, and that the kernel may still have.
-    /// Their requests continue unchanged (R23).
+    /// This node keeps requesting their votes until they are gone (R23 of `PROTOCOL.md`).
     retired: BTreeSet<IpAddr>,
     /// When the last request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
-    /// The time in the last request; see [`next_stamp`](Self::next_stamp).
+    /// The timestamp in the last request, which identifies it; see
+    /// [`next_stamp`](Self::next_stamp).
     last_stamp: Time,
-    /// Until then a request without a majority's answer is repeated soon.
+    /// Until this time, a request that no majority has granted is repeated within milliseconds.
+    /// Afterwards it is repeated at the usual interval.
     urgent_until: Time,
-    /// The number of requests since this node last requested another VIP.
+    /// The number of requests since this node last asked for something new. The delay of a retry
+    /// grows with it.
     attempts: u32,
-    /// Grants that this node has not used. The next request gives them back.
+    /// The addresses whose votes this node doesn't need after all. The next request gives them
+    /// back.
     unused: Vec<IpAddr>,
 }
 
-/// What this node needs the votes for a VIP for.
+/// Why this node needs the votes for a VIP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Intent {
-    /// This node needs none.
+    /// This node needs no votes for the VIP.
     #[default]
     None,
-    /// To acquire the VIP. Its guard has not been asked to hold it yet.
+    /// This node is about to acquire the VIP, and has not ordered the hold from its guard yet.
     Acquire,
-    /// To keep the VIP: its guard holds it, or was asked to.
+    /// This node holds the VIP, or has ordered the hold from its guard.
     Hold,
 }
 
@@ -106,7 +113,7 @@ impl Quorum {
         }
     }
 
-    /// Continues with other voters or other times.
+    /// Applies the voters and the times of a reloaded configuration.
     pub(crate) fn reload(&mut self, voters: Voters, timing: Timing, now: Time) {
         let Self {
             grant_time,
@@ -115,7 +122,8 @@ impl Quorum {
         } = Self::new(self.me, Voters::default(), timing, now);
         self.set_voters(voters, now);
         if grant_time != self.grant_time {
-            // The grants that this node has can expire before its next regular request.
+            // The present grants may expire before the next request at the new interval. So request
+            // new ones at once.
             self.requested_at = None;
             self.attempts = 0;
             self.urgent_until = now + grant_time * 2;
@@ -144,8 +152,9 @@ impl Quorum {
         if new == self.lists.current {
             return;
         }
-        // A grant doesn't name the list of the request that it answers, so this node adds that list
-        // (R20). It ignores the grants that are still on their way.
+        // The votes so far were given for the old list, so they count only together with a majority
+        // of that list (R20 of `PROTOCOL.md`). A grant doesn't name the list of its request, so
+        // note it here, and ignore the grants that are still on their way.
         let since = self.next_stamp(now);
         for votes in self.addresses.values_mut() {
             votes.record_former_list(&self.lists.current, since);
@@ -154,8 +163,9 @@ impl Quorum {
         self.requested_at = None;
     }
 
-    /// Retires the requested addresses that are no longer in the same VIP (R23). `vips` has the VIP
-    /// of each configured address.
+    /// Marks the requested addresses that a reload has taken from their VIP as retired: their votes
+    /// are kept until the kernel has lost them (R23 of `PROTOCOL.md`). `vips` has the VIP of each
+    /// configured address.
     pub(crate) fn retire_other_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
         let has_left = |(address, votes): &(&IpAddr, &Votes)| {
             let requested = votes.requested_for();
@@ -165,14 +175,16 @@ impl Quorum {
         self.retired.extend(left.map(|(address, _)| address));
     }
 
-    /// Returns the votes for the retired addresses, which a new guard has removed (R23).
+    /// Gives back the votes for the addresses that a reload has taken from their VIPs. Call this
+    /// when a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
     pub(crate) fn return_retired_votes(&mut self) {
         for address in std::mem::take(&mut self.retired) {
             self.return_vote(address);
         }
     }
 
-    /// Ends the promises of all voters for an address that this node's kernel doesn't have.
+    /// Gives back all votes for an address with the next request, so that another node can get them
+    /// at once. This node's kernel must not have the address.
     pub(crate) fn return_vote(&mut self, address: IpAddr) {
         let votes = self.addresses.entry(address).or_default();
         votes.clear();
@@ -185,12 +197,13 @@ impl Quorum {
         &self.lists.current
     }
 
-    /// This node grants nothing before this time (R14).
+    /// When this node begins to grant votes after its start (R14 of `PROTOCOL.md`).
     pub(crate) fn grants_from(&self) -> Time {
         self.grants_from
     }
 
-    /// How many voters are present and have a compatible list, this node included.
+    /// How many voters are alive or suspect, this node included. A voter whose list of voters
+    /// differs from this node's by more than one node doesn't count.
     pub fn count_present(&self, members: &Members, now: Time) -> usize {
         let voters = self.voters();
         let compatible = members
@@ -200,7 +213,8 @@ impl Quorum {
         present.filter(|id| voters.contains(*id)).count()
     }
 
-    /// What decides whether this node may change its list now (R21).
+    /// The lists of voters of this node and of the responsive members. They decide whether a reload
+    /// may change this node's list now (R21 of `PROTOCOL.md`).
     pub fn known_lists(&self, members: &Members, now: Time) -> KnownLists {
         let own = self.voters().clone();
         let others = members.responsive(now);
@@ -225,8 +239,8 @@ impl Quorum {
         self.addresses.get(&address)?.promised_to(now)
     }
 
-    /// Until when a majority grants all these addresses to this node, by this node's clock (R13).
-    /// In the past if too few nodes do.
+    /// Until when a majority grants all these addresses to this node, by this node's clock (R13 of
+    /// `PROTOCOL.md`). The time is in the past if there is no majority.
     pub(crate) fn granted_until(&self, addresses: &[IpAddr]) -> Time {
         let ends = addresses.iter().map(|address| {
             let votes = self.addresses.get(address);
@@ -236,7 +250,8 @@ impl Quorum {
         ends.min().unwrap_or(Time::ZERO)
     }
 
-    /// Handles a member's request. Returns what it is granted, if anything.
+    /// Handles a member's vote request. Returns the grant to send back, or `None` if no address is
+    /// granted.
     pub(crate) fn answer_request(
         &mut self,
         from: MemberId,
@@ -253,7 +268,8 @@ impl Quorum {
         if now < self.grants_from || !self.voters().is_compatible(&request.voters) {
             return None;
         }
-        // A member can name any address, so only the promises that still last may stay.
+        // A member can request any address, and must not fill the memory. When the table is full,
+        // drop the expired promises, and refuse the request if that isn't enough.
         let is_full = |known: usize| known + request.addresses.len() > MAX_ADDRESSES;
         if is_full(self.addresses.len()) {
             self.addresses.retain(|_, votes| votes.is_in_use(now));
@@ -279,7 +295,7 @@ impl Quorum {
         })
     }
 
-    /// Records a member's answer to one of this node's requests.
+    /// Records a member's grant for one of this node's vote requests.
     pub(crate) fn record_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let requested_at = Time::from_nanos(grant.requested_at);
         if requested_at > now.max(self.last_stamp) {
@@ -310,8 +326,8 @@ impl Quorum {
         }
     }
 
-    /// Sets what this node needs the votes for some addresses for. `hold` is their VIP and its
-    /// term.
+    /// Sets whether and why this node requests the votes for some addresses. `hold` is their VIP
+    /// and its term.
     pub(crate) fn set_intent(
         &mut self,
         addresses: &[IpAddr],
@@ -333,15 +349,16 @@ impl Quorum {
                     self.attempts = 0;
                     self.urgent_until = now + self.grant_time * 2;
                 }
-                // After a hold the promises have to expire, because the guard may still have the
-                // addresses.
+                // The votes of a hold that has ended are not given back here, because the guard may
+                // still have the addresses. They end with the resignation, or expire.
                 _ => {}
             }
         }
     }
 
-    /// The request to all members, if one is due. If an advertisement is sent now, the request
-    /// joins it up to half an interval early, so that both wake the members once.
+    /// Returns the vote request for all members, if one is due. If this node `advertises` now, the
+    /// request goes out up to half an interval early, so that both messages wake the members only
+    /// once.
     pub(crate) fn next_request(&mut self, now: Time, advertises: bool) -> Option<VoteRequest> {
         let joins = advertises
             && self
@@ -367,7 +384,8 @@ impl Quorum {
                 vip,
                 term,
             });
-            // This node votes too. Its own promise to another node binds it.
+            // This node votes for itself, unless it has just started or has promised the address to
+            // another node.
             if now >= self.grants_from
                 && votes.promise(
                     self.me,
@@ -393,9 +411,9 @@ impl Quorum {
         })
     }
 
-    /// The time that the next request carries. A grant names its request by this time, so two
-    /// requests never have the same one. Otherwise a grant for a term that has just ended would
-    /// count for the next term.
+    /// The timestamp for the next vote request: `now`, but later than that of the last one. A grant
+    /// names its request by this time, so it has to be unique. Otherwise a grant for a term that
+    /// has just ended would count for the next term.
     fn next_stamp(&self, now: Time) -> Time {
         now.max(self.last_stamp + Duration::from_nanos(1))
     }
@@ -410,7 +428,8 @@ impl Quorum {
             return Some(now);
         };
         let is_urgent = now < self.urgent_until && !self.is_answered();
-        // Usually the next advertisement comes first and takes the request along.
+        // The regular request is due a quarter of an interval late, because it usually leaves
+        // together with the next advertisement before then.
         Some(
             requested_at
                 + if is_urgent {
@@ -421,8 +440,9 @@ impl Quorum {
         )
     }
 
-    /// The first retry comes soon: the member may have refused only because a resignation had not
-    /// arrived yet. If a promise to another node has to expire, more frequent requests don't help.
+    /// The time until a vote request without a majority is repeated. The first retry comes soon,
+    /// because a voter may have refused only since a resignation had not reached it yet. Later ones
+    /// are slower: if a promise to another node has to expire, they don't help.
     fn retry_delay(&self) -> Duration {
         let doublings = self.attempts.saturating_sub(1).min(4);
         (FIRST_RETRY * 2_u32.pow(doublings)).min(LONGEST_RETRY)
@@ -444,13 +464,14 @@ impl Quorum {
             .filter(|votes| votes.requested_for().is_some())
     }
 
-    /// When a grant expires for its holder.
+    /// When a grant expires for the node that has requested it. That is a little earlier than for
+    /// the voter.
     fn grant_end(&self, requested_at: Time, valid_for: Duration) -> Time {
         requested_at + grant_for_holder(valid_for.min(self.grant_time))
     }
 }
 
-/// The promises and grants that a new daemon inherits.
+/// The promises and grants that the new daemon of an upgrade inherits.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedVotes {

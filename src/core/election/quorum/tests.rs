@@ -18,7 +18,7 @@ fn list(nodes: impl IntoIterator<Item = u64>) -> Voters {
     nodes.into_iter().map(MemberId).collect()
 }
 
-/// A node that started long ago, with the voters from 1 to `last_voter`.
+/// A node that started long ago, and whose voters are the nodes 1 to `last_voter`.
 fn node(number: u64, last_voter: u64) -> Quorum {
     let voters = list(1..=last_voter);
     Quorum::new(MemberId(number), voters, TIMING, Time::ZERO)
@@ -28,7 +28,7 @@ fn incarnation(number: u64) -> Incarnation {
     Incarnation([number as u8; 16])
 }
 
-/// A request for the VIP.
+/// A vote request for the test's VIP, in a cluster of three voters.
 fn request_for(term: u32, requested_at: Time) -> VoteRequest {
     VoteRequest {
         requested_at: requested_at.as_nanos(),
@@ -261,7 +261,8 @@ fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon()
 
 #[test]
 fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_one() {
-    // Node 1 has the voters 1 to 4. The arguments are the last voters of the other lists.
+    // Node 1 has the voters 1 to 4. `others` has the last voter of each other node's list, and
+    // `new` that of the list to which node 1 changes.
     let change = |others: &[u64], new: u64| {
         let lists = [4].iter().chain(others).map(|last| list(1..=*last));
         let known = KnownLists {

@@ -13,16 +13,17 @@ use serde::{Deserialize, Serialize};
 use crate::model::{MemberId, Time, Voters};
 
 impl Voters {
-    /// Whether the lists differ by one node at most. Only then do their nodes vote for each other
-    /// (R19).
+    /// Whether two lists of voters differ by one node at most. Only then do their nodes vote for
+    /// each other (R19 of `PROTOCOL.md`).
     pub fn is_compatible(&self, other: &Self) -> bool {
         let count_missing =
             |from: &Self, of: &Self| of.ids().iter().filter(|id| !from.contains(**id)).count();
         self == other || count_missing(self, other) + count_missing(other, self) <= 1
     }
 
-    /// Whether the votes of these nodes, each with its list, would be enough for a node with this
-    /// list (R19, R20).
+    /// Whether a node with this list of voters would get a majority if all `nodes` voted for it.
+    /// Each comes with its own list, which decides whether its vote counts (R19 and R20 of
+    /// `PROTOCOL.md`).
     pub(crate) fn would_elect<'a>(
         &self,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
@@ -39,7 +40,8 @@ impl Voters {
         nodes.filter(|id| self.contains(*id)).count() >= self.needed()
     }
 
-    /// Until when a majority of this list votes, given the end of each node's vote.
+    /// Until when a majority of this list's voters has a valid vote, given when each node's vote
+    /// expires.
     pub(super) fn majority_until(&self, ends: impl Iterator<Item = (MemberId, Time)>) -> Time {
         let of_voters = ends.filter(|(id, _)| self.contains(*id));
         let mut ends: Vec<Time> = of_voters.map(|(_, until)| until).collect();
@@ -48,12 +50,13 @@ impl Voters {
     }
 }
 
-/// This node's list, and those that it has had a short time ago.
+/// This node's list of voters, and the lists that it has had a short time ago.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct OwnLists {
     pub(super) current: Voters,
-    /// Each with the time until which a holder can still have grants by that list.
+    /// The former lists, each with the time until which a holder can still have grants that were
+    /// given under it.
     former: Vec<(Voters, Time)>,
 }
 
@@ -65,14 +68,16 @@ impl OwnLists {
         }
     }
 
-    /// Continues with another list. The grants by the present one last until `grants_end` at most.
+    /// Switches to a new list of voters, and remembers the old one until `grants_end`, when all
+    /// grants under it have expired.
     pub(super) fn replace(&mut self, new: Voters, grants_end: Time, now: Time) {
         let old = std::mem::replace(&mut self.current, new);
         self.former.retain(|(_, until)| now < *until);
         self.former.push((old, grants_end));
     }
 
-    /// The lists that this node's vote names, without that of the candidate (R20).
+    /// This node's present and recent lists of voters, except the `candidate`'s own list. Its vote
+    /// counts only together with a majority of each of them (R20 of `PROTOCOL.md`).
     pub(super) fn other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
         let recent = self.former.iter().filter(|(_, until)| now < *until);
         let lists = recent.map(|(list, _)| list).chain([&self.current]);
@@ -80,22 +85,22 @@ impl OwnLists {
     }
 }
 
-/// The lists of a running node and of the members that it receives, which decide on its next
-/// change.
+/// The lists of voters of a running node and of the members that it receives. They decide whether a
+/// reload may change the node's list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnownLists {
     pub(super) own: Voters,
-    /// The node itself is among them.
+    /// The list of each node, including this one.
     pub(super) by_node: BTreeMap<MemberId, Voters>,
 }
 
-/// Why a running node can't change its list (R21).
+/// Why a running node can't change its list of voters (R21 of `PROTOCOL.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeError {
-    /// The lists differ by more than one node.
+    /// The old and the new list differ by more than one node.
     TooLarge,
-    /// The last change has not reached a majority.
+    /// The previous change of the list has not reached a majority of the voters yet.
     Unfinished {
         /// The voters that are silent, or have neither the present list nor the new one.
         lagging: Vec<MemberId>,
@@ -103,12 +108,14 @@ pub enum ChangeError {
 }
 
 impl KnownLists {
-    /// Checks that the node may continue with another list (R21).
+    /// Checks that a reload or an upgrade may change this node's list of voters to `new` (R21 of
+    /// `PROTOCOL.md`).
     pub fn check_change(&self, new: &Voters) -> Result<(), ChangeError> {
         if !self.own.is_compatible(new) {
             return Err(ChangeError::TooLarge);
         }
-        // A voter that has the new list counts, or the last nodes to reload could not follow it.
+        // A voter that already has the new list counts, too. Otherwise the last nodes to reload
+        // would find no majority for the old list, and could never follow.
         let is_up_to_date = |id: &MemberId| {
             let list = self.by_node.get(id);
             list.is_some_and(|list| [&self.own, new].contains(&list))

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::Intent;
 use crate::model::{Incarnation, MemberId, Time, VipId, Voters};
 
-/// The promise and the grants for one address.
+/// The votes for one address: this node's promise as a voter, and its request and grants as a
+/// candidate.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Votes {
@@ -23,17 +24,19 @@ pub(super) struct Votes {
 #[serde(default)]
 struct Promise {
     to: MemberId,
-    /// After a restart the same node has to wait like any other, because its guard may still hold
-    /// the VIP.
+    /// The daemon process that has the promise. After a restart the same node has to wait like any
+    /// other, because its old guard may still hold the VIP.
     incarnation: Incarnation,
-    /// The VIP that has the address on that node, and its term, by the latest request.
+    /// The VIP to which the address belongs on the promised node, and its term, by the latest
+    /// request.
     hold: (VipId, u32),
-    /// The latest request that it answers, by the other node's clock.
+    /// The time of the latest request that this promise has granted, by the requester's clock.
     requested_at: u64,
     until: Time,
 }
 
-/// What this node requests the votes for.
+/// This node's own request for the votes on an address. Grants for requests before `since` don't
+/// count.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Request {
@@ -46,9 +49,10 @@ struct Request {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Vote {
-    /// When it expires, by this node's clock.
+    /// When the vote expires, by this node's clock.
     pub(super) until: Time,
-    /// The vote counts only together with a majority of each of these lists (R20).
+    /// The other lists of voters that the voter has or has recently had. The vote counts only
+    /// together with a majority of each of them (R20 of `PROTOCOL.md`).
     pub(super) other_lists: Vec<Voters>,
 }
 
@@ -65,7 +69,8 @@ impl Votes {
     ) -> bool {
         match &mut self.promise {
             Some(known) if (known.to, known.incarnation) == (to, incarnation) => {
-                // A late request must not shorten the promise.
+                // The same daemon renews its promise. Its requests can arrive out of order, and an
+                // older one must not replace the data of a newer one.
                 (known.requested_at, known.hold) =
                     (known.requested_at, known.hold).max((requested_at, hold));
                 known.until = known.until.max(until);
@@ -85,8 +90,8 @@ impl Votes {
         }
     }
 
-    /// Ends the promise to a candidate that has not used it. A newer request of the candidate keeps
-    /// it.
+    /// Ends the promise to a candidate that gives the vote back, unless a later request of that
+    /// candidate has renewed it.
     pub(super) fn end_unused_promise(
         &mut self,
         from: MemberId,
@@ -99,7 +104,7 @@ impl Votes {
         });
     }
 
-    /// Ends the promise for a hold that is over.
+    /// Ends the promise to a node that has resigned from the promised term, or from a later one.
     pub(super) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         self.promise.take_if(|known| {
             let (known_vip, known_term) = known.hold;
@@ -107,14 +112,15 @@ impl Votes {
         });
     }
 
-    /// The node that has this node's promise.
+    /// The node to which this node has promised the address, unless the promise has expired.
     pub(super) fn promised_to(&self, now: Time) -> Option<MemberId> {
         self.promise
             .filter(|promise| now < promise.until)
             .map(|promise| promise.to)
     }
 
-    /// Sets what this node requests, and returns the intent before.
+    /// Sets whether and why this node requests the votes for the address. Returns the previous
+    /// intent.
     pub(super) fn set_intent(&mut self, intent: Intent, hold: (VipId, u32), now: Time) -> Intent {
         let before = self.request.map_or(Intent::None, |request| request.intent);
         if intent == Intent::None {
@@ -140,9 +146,10 @@ impl Votes {
         self.request.is_some() || self.promised_to(now).is_some()
     }
 
-    /// Records a member's answer to the request of `requested_at`.
+    /// Records a member's vote in reply to this node's request of `requested_at`.
     pub(super) fn record_vote(&mut self, from: MemberId, requested_at: Time, vote: &Vote) {
-        // This node has given back the grants for earlier requests.
+        // Ignore a late grant for an earlier request: this node has given those votes back, or has
+        // changed its list of voters since.
         if self
             .request
             .is_none_or(|request| requested_at < request.since)
@@ -155,8 +162,8 @@ impl Votes {
         }
     }
 
-    /// Records that the requests before `since` have named another list than this node's present
-    /// one.
+    /// Records that this node has left the list of voters `list`. The votes so far count only
+    /// together with a majority of that list, and grants for requests before `since` are ignored.
     pub(super) fn record_former_list(&mut self, list: &Voters, since: Time) {
         for vote in self.received.values_mut() {
             vote.other_lists.push(list.clone());
@@ -169,7 +176,8 @@ impl Votes {
         self.request = None;
     }
 
-    /// Until when a majority of `voters` grants the address (R19, R20).
+    /// Until when a majority of `voters` grants the address to this node. A vote that names other
+    /// lists counts only while each of those has a majority, too (R19 and R20 of `PROTOCOL.md`).
     pub(super) fn granted_until(&self, voters: &Voters) -> Time {
         let ends = || self.received.iter().map(|(id, vote)| (*id, vote.until));
         let counted = self.received.iter().map(|(id, vote)| {
