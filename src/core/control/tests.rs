@@ -148,7 +148,8 @@ impl Node {
         self.carry_out_outputs();
     }
 
-    /// As in the daemon, one decision follows all answers that arrive together.
+    /// Answers the core's orders as an ideal guard would. As in the daemon, one decision follows
+    /// all answers that arrive together.
     fn carry_out_outputs(&mut self) {
         let outputs: Vec<Output> = std::iter::from_fn(|| self.core.poll_output()).collect();
         let answers: Vec<Input> = outputs.iter().filter_map(ideal_answer).collect();
@@ -441,7 +442,8 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
     assert_eq!(states, [AdminState::Drain; 2]);
 }
 
-/// The settings of the node that has written the files in `saved/`. It is its own majority.
+/// The settings of the node that has written the files in `saved/`. It is the only voter, and so
+/// has a majority alone.
 fn saved_settings() -> Settings {
     Settings {
         voters: Some(Voters::from_iter([MemberId(1)])),
@@ -461,7 +463,7 @@ fn old_daemon() -> Node {
 }
 
 fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
-    // The new daemon has waited for the state.
+    // The new daemon has started a second before it gets the old one's state.
     let mut core = Core::new(settings, now - Duration::from_secs(1));
     core.restore(
         &serde_json::from_str(json).expect("a saved state"),
@@ -555,8 +557,9 @@ fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
     assert_eq!(core.services()[0].backends().len(), 2);
 }
 
-/// How many instructions `work` needs in [`counted`] with each of the two sizes. For that the test
-/// with this name runs itself under valgrind. Returns `None` in that run, and without valgrind.
+/// Counts the instructions that `work` executes inside [`counted`], for each of the two sizes. For
+/// that, the test named `test` runs itself again under valgrind. Returns `None` in that inner run,
+/// and if valgrind is missing.
 #[allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -601,7 +604,7 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
     Some([few, many])
 }
 
-/// Each input has a round of its own.
+/// Handles each input in a round of its own. Valgrind counts the instructions of this function.
 #[inline(never)]
 fn counted(node: &mut Node, inputs: Vec<Input>) {
     for input in inputs {
@@ -617,7 +620,8 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let backend = backend(names[names.len() - 1]);
         let address = Some(address(1));
-        // A failure, the change of the verdict, the return, and results that change nothing.
+        // The results cover a single failure, a change of the verdict to down and back, and
+        // repetitions that change nothing.
         let results = [false, false, false, false, true, true, true, true];
         let inputs = results.map(|success| Input::HealthChecked {
             backend,
@@ -632,14 +636,15 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
     let Some([few, many]) = count_instructions("for_a_health_result", [10, 2000], work) else {
         return;
     };
-    // A single pass over the backends for each result would add more than 100,000.
+    // The limit is tight enough: a single pass over the backends for each result would add more
+    // than 100,000 instructions.
     assert!(
         many < few + 30_000,
         "{few} instructions with 10 backends, {many} with 2,000"
     );
 }
 
-/// The holder of this many VIPs.
+/// A node that holds this many VIPs.
 fn holder_of(vips: u32) -> Node {
     let mut settings = settings(100, &["web1"], &[]);
     let first = settings.vips[0].clone();
@@ -719,13 +724,15 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
         node.run_for(Duration::from_millis(100));
         node.core.vip_decisions() - before
     };
-    // The new member concerns all VIPs. After that, each one is decided once a second.
+    // The first advertisement of a new member makes the core decide all VIPs. After that, each one
+    // is decided once a second.
     assert!(interval(0) >= 250);
     (0..50).for_each(|_| _ = interval(0));
     let at_rest: Vec<u64> = (0..30).map(|_| interval(0)).collect();
     assert_eq!(at_rest.iter().sum::<u64>(), 3 * 250, "{at_rest:?}");
     assert!((0..10).any(|_| interval(0) == 250));
-    // The advertisement and the next tick.
+    // Three changed VIPs are decided twice, for the advertisement and at the next tick. After that
+    // they rest again.
     assert_eq!([interval(3), interval(3)], [2 * 3, 0]);
 }
 

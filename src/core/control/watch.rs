@@ -1,22 +1,22 @@
-//! When a process that sends a sign of life every second counts as hung.
+//! The watchdog for a process that sends a heartbeat every second, such as the forwarder.
 
 use std::time::Duration;
 
 use crate::guard::count_recent;
 use crate::model::Time;
 
-/// The silence after which a process hangs, unless `hang_timeout` is longer.
+/// A process counts as hung after this time without a heartbeat, unless `hang_timeout` is longer.
 const SILENCE: Duration = Duration::from_secs(4);
-/// A busy forwarder is silent, too. After `conntrack -F` it restores all connections at once, and
-/// its end would lose the rest.
+/// Extra time for each connection, up to `LONGEST_WORK`, because a busy forwarder is silent, too.
+/// After `conntrack -F` it restores all connections at once, and killing it would lose the rest.
 const TIME_PER_CONNECTION: Duration = Duration::from_millis(2);
 const LONGEST_WORK: Duration = Duration::from_secs(60);
-/// Each replacement within this time doubles the silence that is allowed: the next process may be
-/// just as slow.
+/// Each replacement of the process within this time doubles the silence that is allowed, because
+/// the next process may be just as slow.
 const MEMORY: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 4;
 
-/// The watch over one process, and over those that replace it.
+/// The watchdog for one process, and for those that replace it.
 #[derive(Debug, Default)]
 pub struct Watch {
     silent_since: Time,
@@ -24,14 +24,14 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The process has started or has sent something, or the daemon has stalled and could not have
-    /// noticed that.
+    /// Restarts the timeout. Call this when the process has started or has sent something, and
+    /// after a pause of the daemon, in which it could not have noticed a heartbeat.
     pub fn reset(&mut self, now: Time) {
         self.silent_since = now;
     }
 
-    /// Whether the process hangs. It then counts as replaced. `connections`: how many it has last
-    /// reported.
+    /// Returns whether the process hangs, and if so counts it as replaced. `connections` is the
+    /// number of connections that it has last reported.
     pub fn take_hung(&mut self, hang_timeout: Duration, connections: u64, now: Time) -> bool {
         let work = (TIME_PER_CONNECTION * u32::try_from(connections).unwrap_or(u32::MAX))
             .min(LONGEST_WORK);
